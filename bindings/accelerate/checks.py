@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch import nn
@@ -21,12 +21,15 @@ from kvstore.bindings.torch.model.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.terminal import inform
 
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+
 LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
 WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
 _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
 
 
-def check_compression(accelerator: Any, model: nn.Module) -> None:
+def check_compression(accelerator: Accelerator, model: nn.Module) -> None:
     """Raise NotSupportedError or ConfigError for the setups in which the hook would compress nothing.
 
     These are parallelism other than DDP or FSDP2 with replicas, FSDP2 under `gradkv launch`, `DataParallel`, and
@@ -50,7 +53,7 @@ def check_compression(accelerator: Any, model: nn.Module) -> None:
             )
 
 
-def check_compression_resumes(accelerator: Any) -> None:
+def check_compression_resumes(accelerator: Accelerator) -> None:
     """Raise NotSupportedError if this version of accelerate would resume without the optimizer's state.
 
     That concerns FSDP2's sharded checkpoints. Local steps need no such check, because they save that state themselves.
@@ -59,7 +62,7 @@ def check_compression_resumes(accelerator: Any) -> None:
         require_version("accelerate", "1.16", "FSDP2's optimizer state in a SHARDED_STATE_DICT")
 
 
-def report_dispatching(loaders: Iterable[Any], remedy: str) -> None:
+def report_dispatching(loaders: Iterable[object], remedy: str) -> None:
     """Tell the user if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`.
 
     That costs only time. The message recommends `remedy`, and is logged only if there is a process group.
@@ -68,7 +71,9 @@ def report_dispatching(loaders: Iterable[Any], remedy: str) -> None:
         inform("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
 
 
-def check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:
+def check_data_parallel(
+    accelerator: Accelerator, model: nn.Module, method: str, replica_size: int | None = None
+) -> None:
     """Raise NotSupportedError or ConfigError unless every process, or every replica under FSDP2, holds the model.
 
     It refuses DeepSpeed, FSDP1, tensor, context and sequence parallelism, and sharding without accelerate's FSDP

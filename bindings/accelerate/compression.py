@@ -6,10 +6,11 @@ import contextlib
 import sys
 import threading
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.shared_data import check_shared_data
@@ -20,8 +21,12 @@ from kvstore.bindings.torch.ddp.job.job import MachineInJob
 from kvstore.bindings.torch.internals import at_end_of_pass, tensors_in, uncompiled
 from kvstore.errors import NotSupportedError
 
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+    from accelerate.data_loader import DataLoaderShard
 
-def stand_in_for_ddp(patches: Patches, accelerator: Any, model: nn.Module, compressor: Compressor) -> None:
+
+def stand_in_for_ddp(patches: Patches, accelerator: Accelerator, model: nn.Module, compressor: Compressor) -> None:
     """Have a machine of one process average its gradients in the same backward passes as a machine of several.
 
     accelerate ignores `no_sync` in a single process, and wraps the model in DDP only under torchrun. So this patches
@@ -30,10 +35,8 @@ def stand_in_for_ddp(patches: Patches, accelerator: Any, model: nn.Module, compr
     if accelerator.num_processes > 1:
         return
 
-    wrapper: Any = uncompiled(model)
-    if compressor.needs_after_backward:
-        wrapper = _DdpStandIn(patches, model, compressor)
-    internals.extend_no_sync(patches, accelerator, model, wrapper)
+    wrapper: Any = _DdpStandIn(patches, model, compressor) if compressor.needs_after_backward else uncompiled(model)
+    internals.extend_no_sync(patches, accelerator, model, lambda: wrapper.no_sync())
 
 
 class _DdpStandIn:
@@ -54,7 +57,7 @@ class _DdpStandIn:
         """Set when a backward pass accumulates into a parameter, and cleared by the average."""
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
-        def before_forward(module: nn.Module, _: Any) -> None:
+        def before_forward(module: nn.Module, _: object) -> None:
             """Call `compressor.before_forward` before each forward pass of the model that records gradients.
 
             Its first call joins the job, which gives all machines the same weights. Copies of the model are ignored.
@@ -64,7 +67,7 @@ class _DdpStandIn:
                 compressor.before_forward()
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
-        def after_forward(module: nn.Module, _: Any, output: Any) -> None:
+        def after_forward(module: nn.Module, _: object, output: object) -> None:
             """Hook the outputs of a forward pass, so that the backward pass through them ends with an average.
 
             It does nothing under `no_sync`, with gradients disabled, or for a copy of the model.
@@ -90,7 +93,7 @@ class _DdpStandIn:
         finally:
             self._is_accumulating = was_accumulating
 
-    def _watch(self, output: Any) -> None:
+    def _watch(self, output: object) -> None:
         """Hook each tensor in the model's `output`, so that a backward pass through it ends with an average.
 
         Raises NotSupportedError if the output contains no tensors.
@@ -120,7 +123,9 @@ class _DdpStandIn:
             self._average()
 
 
-def prepare_shard(job: MachineInJob, accelerator: Any, loader: Any, seed: int) -> Any:
+def prepare_shard(
+    job: MachineInJob, accelerator: Accelerator, loader: DataLoader[object], seed: int
+) -> DataLoaderShard:
     """Shard an unprepared loader over all processes of `job`, prepare the shard, and return it.
 
     The result is appended to the accelerator's prepared loaders. `shard_loader` lists the errors.

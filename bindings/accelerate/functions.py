@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
@@ -35,8 +37,13 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.local_steps.settings import FixedSettings, Interval
 
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+    from accelerate.data_loader import DataLoaderShard
+    from accelerate.optimizer import AcceleratedOptimizer
 
-def skip_initial_broadcast(accelerator: Any) -> None:
+
+def skip_initial_broadcast(accelerator: Accelerator) -> None:
     """Have `accelerator.prepare` send only the weights that differ between processes, not the whole model.
 
     All processes still start with rank 0's parameters and buffers. Call it on every process, before `prepare`.
@@ -58,7 +65,7 @@ def skip_initial_broadcast(accelerator: Any) -> None:
 
 
 def compress_gradients(
-    accelerator: Any, model: nn.Module, compression_params: Compression = AUTO, *, exempt: Patterns = ()
+    accelerator: Accelerator, model: nn.Module, compression_params: Compression = AUTO, *, exempt: Patterns = ()
 ) -> None:
     """Replace the all-reduce of a model's gradients by a compressed one.
 
@@ -122,7 +129,7 @@ def compress_gradients(
             _check_data_in_first_step(accelerator, everyone)
 
 
-def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
+def share_data(accelerator: Accelerator, loader: DataLoader[object], seed: int = 0) -> DataLoaderShard:
     """Return a prepared loader of this process's share of the training data, for use with `compress_gradients`.
 
     Under `gradkv launch`, `accelerator.prepare` shards a loader only within each machine. This function shards it over
@@ -168,7 +175,11 @@ def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
 
 
 def use_local_steps(
-    accelerator: Any, model: nn.Module, optimizer: Any, sync_every: Interval | None = None, **settings: Any
+    accelerator: Accelerator,
+    model: nn.Module,
+    optimizer: AcceleratedOptimizer,
+    sync_every: Interval | None = None,
+    **settings: object,
 ) -> LocalStepsHandle:
     """Let replicas train independently, and synchronize their models every `sync_every` steps of `optimizer`.
 
@@ -276,8 +287,8 @@ class LocalStepsHandle(FixedSettings):
 
     def __init__(
         self,
-        accelerator: Any,
-        optimizer: Any,
+        accelerator: Accelerator,
+        optimizer: AcceleratedOptimizer,
         local: LocalRun | None,
         module: nn.Module,
         has_earlier_steps: bool = False,
@@ -312,11 +323,11 @@ class LocalStepsHandle(FixedSettings):
 
     def share_data(
         self,
-        loader: Any,
+        loader: DataLoader[object],
         *,
         epochs: float | None = None,
         steps: int | None = None,
-        scheduler: Any | Iterable[Any] = (),
+        scheduler: LRScheduler | Iterable[LRScheduler] = (),
         seed: int = 0,
         divide_accumulation: bool | None = None,
         divide_batch: bool = False,
@@ -418,7 +429,7 @@ class LocalStepsHandle(FixedSettings):
         internals.replace_skipping(patches, accelerator, job_loader, lambda _: job_loader)
         return job_loader
 
-    def register_average(self, average: Any) -> None:
+    def register_average(self, average: object) -> None:
         """Include a moving average of the weights in checkpoints, and have `finish` make it equal in all processes.
 
         In a single process it only validates `average`.
@@ -536,7 +547,7 @@ class LocalStepsHandle(FixedSettings):
             self._loader.after_step(self._optimizer)
 
 
-def _check_data_in_first_step(accelerator: Any, everyone: JobChannel) -> None:
+def _check_data_in_first_step(accelerator: Accelerator, everyone: JobChannel) -> None:
     """Have the first step of a prepared optimizer refuse a loader that all machines of a compressing job read whole."""
     is_checked = False
 
@@ -558,13 +569,13 @@ def _accelerated_position(local: LocalSteps, processes: int) -> int:
     return local.steps * processes
 
 
-def _check_accelerator(accelerator: Any) -> None:
+def _check_accelerator(accelerator: Accelerator) -> None:
     """Raise ParameterError unless `accelerator` has the hook method by which an `Accelerator` is recognized."""
     if not hasattr(accelerator, "register_save_state_pre_hook"):
         raise refused("accelerator", type(accelerator).__name__, "an accelerate.Accelerator")
 
 
-def _check_arguments(accelerator: Any, model: nn.Module) -> None:
+def _check_arguments(accelerator: Accelerator, model: nn.Module) -> None:
     """Raise ParameterError unless `accelerator` is an `Accelerator` and `model` is a module."""
     _check_accelerator(accelerator)
     if not isinstance(model, nn.Module):

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from kvstore.bindings.frameworks.patches import (
     Patches,
@@ -48,17 +48,22 @@ from kvstore.bindings.torch.ddp.wrapping import synchronize, without_broadcast
 from kvstore.bindings.torch.internals import uncompiled
 
 if TYPE_CHECKING:
-    from accelerate import Accelerator
+    from torch.distributed.checkpoint.stateful import Stateful
+
+    from accelerate import Accelerator, DistributedDataParallelKwargs
+    from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
+    from accelerate.optimizer import AcceleratedOptimizer
+    from accelerate.scheduler import AcceleratedScheduler
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
 """The accelerator's lists of prepared objects, in the order of the fields of `Prepared`."""
 _WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model", "prepare_scheduler")
 """The accelerator's methods that the bindings wrap, and that `check` requires."""
-_WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
+_WITHOUT_BROADCAST: WeakSet[Accelerator] = WeakSet()
 """The accelerators that `replace_initial_broadcast` has patched."""
 
 
-def check(accelerator: Any) -> None:
+def check(accelerator: Accelerator) -> None:
     """Raise NotSupportedError if this version of accelerate lacks a member that the bindings need."""
     require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "_custom_objects")
     require(
@@ -66,7 +71,7 @@ def check(accelerator: Any) -> None:
     )
 
 
-def uses_fsdp2(accelerator: Any) -> bool:
+def uses_fsdp2(accelerator: Accelerator) -> bool:
     """Whether `prepare` shards models by FSDP2. Raises NotSupportedError if it does, and a package is too old."""
     if used := getattr(accelerator, "is_fsdp2", False):
         require_version("accelerate", "1.12", "FSDP2")
@@ -74,7 +79,7 @@ def uses_fsdp2(accelerator: Any) -> bool:
     return bool(used)
 
 
-def set_mesh(accelerator: Any, replicas: int, shards: int) -> None:
+def set_mesh(accelerator: Accelerator, replicas: int, shards: int) -> None:
     """Have `prepare` use HSDP, with `replicas` replicas that are each sharded over `shards` processes.
 
     This replaces the `parallelism_config` and the `device_mesh` of `accelerator.state`, and is not undone.
@@ -85,7 +90,7 @@ def set_mesh(accelerator: Any, replicas: int, shards: int) -> None:
     accelerator.state.device_mesh = config.get_device_mesh(accelerator.device.type)
 
 
-def save_first_replica(save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def save_first_replica[**P, R](save: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Return `save(*args, **kwargs)`, during which a sharded state dict is saved from the first replica only.
 
     PyTorch assumes that replicas are equal, and would let each write some of the tensors.
@@ -102,7 +107,7 @@ def save_first_replica(save: Callable[..., Any], *args: Any, **kwargs: Any) -> A
         return save(*args, **kwargs)
 
 
-def save_state_of_first_replica(patches: Patches, accelerator: Any) -> None:
+def save_state_of_first_replica(patches: Patches, accelerator: Accelerator) -> None:
     """Under FSDP2, keep `save_state` from mixing replicas that differ. Otherwise do nothing.
 
     This wraps `save_state` in `save_first_replica` until `patches` is closed. Nothing is saved here.
@@ -111,7 +116,7 @@ def save_state_of_first_replica(patches: Patches, accelerator: Any) -> None:
         patches.wrap(accelerator, "save_state", save_first_replica)
 
 
-def attached_to[Attached](accelerator: Any, create: Callable[[Accelerator], Attached]) -> Attached:
+def attached_to[Attached](accelerator: Accelerator, create: Callable[[Accelerator], Attached]) -> Attached:
     """Return gradkv's one object on this accelerator. The first call stores `create(accelerator)` there."""
     if "_gradkv" not in vars(accelerator):
         accelerator._gradkv = create(accelerator)
@@ -122,23 +127,23 @@ def attached_to[Attached](accelerator: Any, create: Callable[[Accelerator], Atta
 class Prepared(NamedTuple):
     """The objects that `accelerator.prepare` has returned so far."""
 
-    models: list[Any]
-    optimizers: list[Any]
-    schedulers: list[Any]
-    loaders: list[Any]
+    models: list[nn.Module]
+    optimizers: list[AcceleratedOptimizer]
+    schedulers: list[AcceleratedScheduler]
+    loaders: list[DataLoaderShard]
 
 
-def prepared(accelerator: Any) -> Prepared:
+def prepared(accelerator: Accelerator) -> Prepared:
     """Return the accelerator's own lists of prepared models, optimizers, schedulers and loaders, not copies."""
     return Prepared(*(getattr(accelerator, name) for name in _PREPARED))
 
 
-def custom_objects(accelerator: Any) -> list[Any]:
+def custom_objects(accelerator: Accelerator) -> list[Stateful]:
     """Return the objects that the script has passed to `register_for_checkpointing`."""
     return list(accelerator._custom_objects)
 
 
-def has_load_hooks_of_script(accelerator: Any) -> bool:
+def has_load_hooks_of_script(accelerator: Accelerator) -> bool:
     """Return whether `load_state` may have pre-hooks other than the one that `add_hooks` registers.
 
     That is so unless the accelerator has exactly one such hook. A missing private member also gives True.
@@ -146,18 +151,18 @@ def has_load_hooks_of_script(accelerator: Any) -> bool:
     return len(getattr(accelerator, "_load_model_state_pre_hook", ())) != 1
 
 
-def dispatches_batches(loader: Any) -> bool:
+def dispatches_batches(loader: object) -> bool:
     """Whether rank 0 reads all batches of a prepared data loader, and broadcasts them."""
     return isinstance(loader, sys.modules["accelerate"].data_loader.DataLoaderDispatcher)
 
 
-def active_loader(accelerator: Any) -> Any:
+def active_loader(accelerator: Accelerator) -> DataLoaderShard | None:
     """Return the prepared data loader that the script is iterating over, or None."""
     require("accelerate", accelerator, "gradient_state.active_dataloader")
     return accelerator.gradient_state.active_dataloader
 
 
-def stop_synchronizing_generators(patches: Patches, loader: Any) -> None:
+def stop_synchronizing_generators(patches: Patches, loader: object) -> None:
     """Omit the broadcast with which a prepared loader begins each pass. Generators that are equal stay equal.
 
     This sets the loader's `rng_types` to None until `patches` is closed.
@@ -166,14 +171,14 @@ def stop_synchronizing_generators(patches: Patches, loader: Any) -> None:
         patches.set(loader, "rng_types", None)
 
 
-def unprepared_loader(accelerator: Any, make_loader: Callable[[], Any]) -> Any:
+def unprepared_loader[Loader](accelerator: Accelerator, make_loader: Callable[[], Loader]) -> Loader:
     """Return `make_loader()`, during which `accelerator.prepare_data_loader` leaves loaders unchanged."""
     with Patches() as patches:
         patches.set(accelerator, "prepare_data_loader", lambda loader, **options: loader)
         return make_loader()
 
 
-def unsharded_batch_sampler(loader: Any) -> Any:
+def unsharded_batch_sampler(loader: DataLoaderShard) -> BatchSamplerShard:
     """Return the batch sampler of a prepared loader, without the sharding that `prepare` has added."""
     batch_sampler = loader.batch_sampler
     if isinstance(batch_sampler, sys.modules["accelerate"].data_loader.BatchSamplerShard):
@@ -181,7 +186,7 @@ def unsharded_batch_sampler(loader: Any) -> Any:
     return batch_sampler
 
 
-def add_generator(batch_sampler: Any) -> None:
+def add_generator(batch_sampler: BatchSamplerShard) -> None:
     """Give the sampler within `batch_sampler` a generator seeded with `torch.initial_seed()`, if it has none.
 
     A sampler without a `generator` attribute is left alone.
@@ -194,8 +199,8 @@ def add_generator(batch_sampler: Any) -> None:
 
 
 def add_hooks(
-    accelerator: Any,
-    may_load: Callable[[Any], bool],
+    accelerator: Accelerator,
+    may_load: Callable[[str | Path | None], bool],
     after_load: Callable[[Path], None],
     metrics: Callable[[], dict[str, float]],
     before_free: Callable[[], None],
@@ -212,7 +217,9 @@ def add_hooks(
     # `load_state` may choose the directory itself, so a pre-hook records it here.
     directories: list[Path] = []
 
-    def load_state(method: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def load_state(
+        method: Callable[..., object], input_dir: str | Path | None = None, *args: object, **kwargs: object
+    ) -> object:
         """Run accelerate's `load_state` and then `after_load`, unless `may_load` forbids it."""
         if not may_load(input_dir):
             return None
@@ -220,11 +227,11 @@ def add_hooks(
         after_load(directories.pop())
         return result
 
-    def log(method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+    def log[R](method: Callable[..., R], values: dict[str, object], *args: object, **kwargs: object) -> R:
         """Run accelerate's `log` with gradkv's metrics added. The script's values win if a name is in both."""
         return method({**metrics(), **values}, *args, **kwargs)
 
-    def free_memory(method: Callable[..., Any], *args: Any) -> Any:
+    def free_memory[R](method: Callable[..., R], *args: object) -> R:
         """Call `before_free`, and then accelerate's `free_memory`."""
         before_free()
         return method(*args)
@@ -237,14 +244,18 @@ def add_hooks(
 
 
 def around_update(
-    patches: Patches, accelerator: Any, optimizer: Any, before: Callable[[], None], after: Callable[[], None]
+    patches: Patches,
+    accelerator: Accelerator,
+    optimizer: AcceleratedOptimizer,
+    before: Callable[[], None],
+    after: Callable[[], None],
 ) -> None:
     """Call `before` and `after` around each `optimizer.step` that ends an accumulation.
 
     That includes a step that the gradient scaler skips.
     """
 
-    def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def step[**P, R](method: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the optimizer's `step`, between `before` and `after` if this batch ends an accumulation."""
         if accelerator.sync_gradients:
             before()
@@ -256,7 +267,7 @@ def around_update(
     patches.wrap(optimizer, "step", step)
 
 
-def set_accumulation(accelerator: Any, batches: int, begins_step: bool) -> None:
+def set_accumulation(accelerator: Accelerator, batches: int, begins_step: bool) -> None:
     """Set `gradient_accumulation_steps` to `batches`. With `begins_step`, also restart the count of batches."""
     accelerator.gradient_accumulation_steps = batches
 
@@ -265,13 +276,13 @@ def set_accumulation(accelerator: Any, batches: int, begins_step: bool) -> None:
         accelerator.step = 0
 
 
-def before_backward(patches: Patches, accelerator: Any, callback: Callable[[Any], None]) -> None:
+def before_backward(patches: Patches, accelerator: Accelerator, callback: Callable[[Tensor], None]) -> None:
     """Call `callback` before each `accelerator.backward`, with that batch's share of its step's loss.
 
     The share is the detached loss, divided by `gradient_accumulation_steps`.
     """
 
-    def backward(method: Callable[..., Any], loss: Any, **options: Any) -> Any:
+    def backward[R](method: Callable[..., R], loss: Tensor, **options: object) -> R:
         """Pass the batch's detached share of the loss to `callback`, and then run accelerate's `backward`."""
         callback(loss.detach() / accelerator.gradient_accumulation_steps)
         return method(loss, **options)
@@ -279,30 +290,39 @@ def before_backward(patches: Patches, accelerator: Any, callback: Callable[[Any]
     patches.wrap(accelerator, "backward", backward)
 
 
-def replace_skipping(patches: Patches, accelerator: Any, loader: Any, skip: Callable[[int], Any]) -> None:
+def replace_skipping(patches: Patches, accelerator: Accelerator, loader: object, skip: Callable[[int], object]) -> None:
     """Have `accelerator.skip_first_batches(loader, count)` return `skip(count)`."""
 
-    def skip_first_batches(method: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+    def skip_first_batches(method: Callable[..., object], dataloader: object, num_batches: int = 0) -> object:
         """Return `skip(num_batches)` for `loader`, and accelerate's own result for any other loader."""
         return skip(num_batches) if dataloader is loader else method(dataloader, num_batches)
 
     patches.wrap(accelerator, "skip_first_batches", skip_first_batches)
 
 
-def extend_no_sync(patches: Patches, accelerator: Any, model: nn.Module, wrapper: Any) -> None:
-    """Have `accelerator.no_sync(model)` enter `wrapper.no_sync()` too."""
+def extend_no_sync(
+    patches: Patches,
+    accelerator: Accelerator,
+    model: nn.Module,
+    inner_no_sync: Callable[[], contextlib.AbstractContextManager[None]],
+) -> None:
+    """Have `accelerator.no_sync(model)` enter `inner_no_sync()` too."""
     trained = uncompiled(model)
 
     @contextlib.contextmanager
-    def no_sync(method: Callable[..., Any], model: nn.Module) -> Iterator[None]:
-        """Enter accelerate's `no_sync`, and for the trained model also `wrapper.no_sync()`."""
-        with method(model), wrapper.no_sync() if uncompiled(model) is trained else contextlib.nullcontext():
+    def no_sync(
+        method: Callable[[nn.Module], contextlib.AbstractContextManager[None]], model: nn.Module
+    ) -> Iterator[None]:
+        """Enter accelerate's `no_sync`, and for the trained model also `inner_no_sync()`."""
+        with method(model), inner_no_sync() if uncompiled(model) is trained else contextlib.nullcontext():
             yield
 
     patches.wrap(accelerator, "no_sync", no_sync)
 
 
-def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, scheduler: Any) -> None:
+def step_for_all_processes(
+    patches: Patches, accelerator: Accelerator, processes: int, scheduler: AcceleratedScheduler
+) -> None:
     """Have a prepared scheduler take one step for each process of the job, instead of each of this machine.
 
     This wraps its `step` and sets its `split_batches`, until `patches` is closed. A scheduler that already has
@@ -314,7 +334,7 @@ def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, s
     if scheduler.split_batches or not scheduler.step_with_optimizer:
         return
 
-    def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def step(method: Callable[..., object], *args: object, **kwargs: object) -> None:
         """Step the scheduler once for each process of the job, or once if this batch only accumulates.
 
         It stops early once a scheduler with `total_steps` has passed them.
@@ -331,13 +351,13 @@ def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, s
     patches.wrap(scheduler, "step", step)
 
 
-def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Callable[[Any], None]) -> None:
+def after_prepare(patches: Patches, accelerator: Accelerator, name: str, callback: Callable[[Any], None]) -> None:
     """Call `callback` with each result of the accelerator's method `name`, such as `prepare_model`.
 
     `prepare` calls those methods too.
     """
 
-    def prepare(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def prepare[**P, R](method: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the accelerator's method, pass its result to `callback`, and return that result."""
         result = method(*args, **kwargs)
         callback(result)
@@ -346,7 +366,7 @@ def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Calla
     patches.wrap(accelerator, name, prepare)
 
 
-def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module], Collection[int]]) -> None:
+def replace_initial_broadcast(accelerator: Accelerator, own_tensors: Callable[[nn.Module], Collection[int]]) -> None:
     """Have `prepare` send only the weights that differ, for as long as the accelerator lives.
 
     `own_tensors(module)` returns the `id` of each tensor that keeps its rank's values. Later calls do nothing.
@@ -356,7 +376,7 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
         return
     _WITHOUT_BROADCAST.add(accelerator)
 
-    def prepare_model(method: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    def prepare_model[R](method: Callable[..., R], model: nn.Module, *args: object, **kwargs: object) -> R:
         """Prepare a model with DDP's initial broadcast turned off, or with it if accelerate lacks a needed member."""
         if missing := _missing_for_handler(accelerator):
             fall_back_to_broadcast("accelerate", missing, own_tensors(model))
@@ -365,7 +385,7 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
         handler = _ddp_handler(accelerator)
         options = handler.to_kwargs()
 
-        def after_wrapping(ddp: Any) -> None:
+        def after_wrapping(ddp: nn.parallel.DistributedDataParallel) -> None:
             """Send the weights that differ, and then register the script's own communication hook."""
             synchronize(ddp, options, own_tensors(ddp.module))
             handler.register_comm_hook(ddp)
@@ -379,7 +399,7 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
     Patches().wrap(accelerator, "prepare_model", prepare_model)
 
 
-def has_initial_broadcast(accelerator: Any) -> bool:
+def has_initial_broadcast(accelerator: Accelerator) -> bool:
     """Return whether `prepare` has DDP broadcast the whole model, which `replace_initial_broadcast` would avoid.
 
     It is False once the accelerator is patched, if accelerate lacks a member that the patch needs, or if the script's
@@ -390,12 +410,12 @@ def has_initial_broadcast(accelerator: Any) -> bool:
     return "init_sync" not in _ddp_handler(accelerator).to_kwargs()
 
 
-def _ddp_handler(accelerator: Any) -> Any:
+def _ddp_handler(accelerator: Accelerator) -> DistributedDataParallelKwargs:
     """Return the accelerator's `DistributedDataParallelKwargs`, or default ones if it has none."""
     return accelerator.ddp_handler or sys.modules["accelerate"].DistributedDataParallelKwargs()
 
 
-def _missing_for_handler(accelerator: Any) -> str | None:
+def _missing_for_handler(accelerator: Accelerator) -> str | None:
     """Return the name of a member of the DDP handler that this version of accelerate lacks, or None."""
     missing = first_missing(accelerator, "ddp_handler")
     return missing or first_missing(_ddp_handler(accelerator), "to_kwargs", "register_comm_hook")

@@ -7,7 +7,7 @@ Under `gradkv launch` that default is right, because the process group is one wo
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch import nn
@@ -19,8 +19,11 @@ from kvstore.bindings.torch.internals import parameter_groups
 from kvstore.errors import ConfigError
 from kvstore.terminal import inform
 
+if TYPE_CHECKING:
+    from accelerate import Accelerator
 
-def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
+
+def choose_mesh(accelerator: Accelerator, replica_size: int | None = None) -> None:
     """Have FSDP2 shard within each machine, or each `replica_size` ranks, and replicate between them.
 
     It does nothing without FSDP2, under `gradkv launch`, if the accelerator has a `ParallelismConfig`, or if no such
@@ -34,7 +37,7 @@ def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
             inform("FSDP2 keeps %d replicas, each sharded over %d processes instead of all", *shape)
 
 
-def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:
+def check_mesh(accelerator: Accelerator, model: nn.Module, replica_size: int | None) -> None:
     """Raise ConfigError if FSDP2 has sharded the model without replicas, and report a replica that spans machines.
 
     It does nothing without FSDP2, in a single process, or under `gradkv launch`. All ranks call it.

@@ -9,7 +9,7 @@ import math
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.frameworks.incomplete import first_checkpoint_loads, is_truncated
@@ -166,7 +166,7 @@ class RunCheckpoints:
         return steps if run.loader.ends_after(steps) else 0
 
 
-def directory_to_load(accelerator: Any, input_dir: Any) -> Path | None:
+def directory_to_load(accelerator: Accelerator, input_dir: str | Path | None) -> Path | None:
     """Return the directory that `load_state(input_dir)` would load, or None if this machine has none.
 
     Without `input_dir`, that is the automatically named checkpoint with the highest number.
@@ -187,7 +187,7 @@ def number_in(directory: Path) -> int | None:
     return None if match is None else int(match.group())
 
 
-def find_flaw(accelerator: Any, directory: Path) -> str | None:
+def find_flaw(accelerator: Accelerator, directory: Path) -> str | None:
     """Return a message that names a missing or truncated file which `load_state` needs, or None if there is none.
 
     It checks the files of the prepared models, optimizers and schedulers, of custom objects and of the scaler. The

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch.utils.data import RandomSampler, SequentialSampler
 
@@ -18,10 +18,14 @@ from kvstore.config import ALLOW_SAME_BATCHES
 from kvstore.errors import ConfigError
 from kvstore.group.identical_batches import may_refuse
 
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+    from accelerate.data_loader import DataLoaderShard
+
 TOPIC = "the data of the prepared loader"
 
 
-def refuse_same_data(accelerator: Any, all_gather: Callable[[str], Mapping[int, str]], remedy: str) -> None:
+def refuse_same_data(accelerator: Accelerator, all_gather: Callable[[str], Mapping[int, str]], remedy: str) -> None:
     """Raise ConfigError if the script trains on a prepared loader that reads the same whole dataset on all machines.
 
     Every process calls it in the first optimizer step. `all_gather` exchanges a text among the machines.
@@ -52,7 +56,7 @@ def refuse_same_data(accelerator: Any, all_gather: Callable[[str], Mapping[int, 
         )
 
 
-def _reads_whole_dataset(loader: Any) -> bool:
+def _reads_whole_dataset(loader: DataLoaderShard) -> bool:
     """Return whether a prepared loader has a default sampler, with which a machine reads each sample once per pass."""
     sampler = getattr(internals.unsharded_batch_sampler(loader), "sampler", None)
     if isinstance(sampler, RandomSampler):

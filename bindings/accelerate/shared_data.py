@@ -6,9 +6,9 @@ import copy
 import sys
 from collections.abc import Callable, Generator, Iterator
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from torch.utils.data import BatchSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.frameworks.local_run import LocalRun
@@ -17,6 +17,11 @@ from kvstore.bindings.torch.local_steps.data.arguments import DataSettings
 from kvstore.bindings.torch.local_steps.data.passes import END_OF_PASS
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like, passes_of
 from kvstore.errors import ConfigError
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+    from accelerate.data_loader import DataLoaderShard
+    from accelerate.optimizer import AcceleratedOptimizer
 
 _RATE_CHANGES = 3
 """A learning rate that changes in this many consecutive steps is taken to be scheduled by steps, not epochs."""
@@ -31,7 +36,7 @@ class JobLoader:
 
     def __init__(
         self,
-        accelerator: Any,
+        accelerator: Accelerator,
         shared: SharedLoader,
         before_pass: Callable[[], None],
         run: LocalRun,
@@ -99,7 +104,7 @@ class JobLoader:
             self.finish_at_last_step()
         return END_OF_PASS
 
-    def after_step(self, optimizer: Any) -> None:
+    def after_step(self, optimizer: AcceleratedOptimizer) -> None:
         """Check the learning-rate schedule in the first steps, and merge the replicas after the job's last step.
 
         It finishes here because a script that leaves its pass in that step never reaches the end of the pass.
@@ -159,7 +164,9 @@ class JobLoader:
 class SingleProcessLoader:
     """A replacement for `JobLoader` in a process that trains alone, so that the same script runs there."""
 
-    def __init__(self, accelerator: Any, loader: Any, settings: DataSettings, steps: Callable[[], int]) -> None:
+    def __init__(
+        self, accelerator: Accelerator, loader: DataLoader[object], settings: DataSettings, steps: Callable[[], int]
+    ) -> None:
         """Prepare `loader` with the accelerator. `steps` returns the number of optimizer steps so far."""
         self._loader = accelerator.prepare_data_loader(loader)
         self._settings = settings
@@ -205,7 +212,7 @@ class SingleProcessLoader:
         """Return the batches of one pass, without the first ones that `skipping` has asked to skip."""
         return islice(self._batches(), self._to_skip, None)
 
-    def _batches(self) -> Iterator[Any]:
+    def _batches(self) -> Iterator[object]:
         """Yield the batches of one pass, and stop at the run's last step.
 
         With `epochs`, a pass reads the loader once. With `steps`, it repeats the loader, unless the script neither
@@ -227,7 +234,7 @@ class SingleProcessLoader:
                 return
 
 
-def unprepared(accelerator: Any, loader: Any) -> Any:
+def unprepared(accelerator: Accelerator, loader: DataLoader[object] | DataLoaderShard) -> DataLoader[object]:
     """Return a loader over the whole dataset, like `loader` before `accelerator.prepare` sharded it.
 
     A loader that was not prepared is returned as it is. Raises ConfigError for a stream that `prepare` has sharded.
@@ -256,7 +263,7 @@ def unprepared(accelerator: Any, loader: Any) -> Any:
     )
 
 
-def check_shared_data(accelerator: Any) -> None:
+def check_shared_data(accelerator: Accelerator) -> None:
     """Raise ConfigError if the accelerator has `split_batches`, or NotSupportedError if accelerate is too old.
 
     With `split_batches`, a process's batch size would depend on its machine.

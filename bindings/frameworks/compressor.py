@@ -78,7 +78,7 @@ class Compressor:
         self._spans_groups = False
         """Whether the gradients are averaged over the process groups of several machines, under `gradkv launch`."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         """Pickle only the settings, so that a copy has no hook attached."""
         return Compressor, (self._compression_params, self._exempt, self._number)
 

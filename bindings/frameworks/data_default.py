@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch.utils.data import IterableDataset
@@ -63,7 +62,7 @@ def shares_by_default(store: KVStore, checkpoint: Path | None = None) -> bool:
 
 
 @contextlib.contextmanager
-def explain_default(is_default: bool, loader: Any = None) -> Iterator[None]:
+def explain_default(is_default: bool, loader: object = None) -> Iterator[None]:
     """If `is_default`, end a refusal to divide the data with the remedy for a script that has not asked for that.
 
     A `loader` of a stream is then refused at once with ConfigError. The job does not compare the samples of streams, so

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 
 class Interval(int):
@@ -27,7 +26,7 @@ class Interval(int):
         """Return `remainder(count)` as the result of `count % self`, instead of the arithmetic remainder."""
         return self._remainder(count)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         """Pickle and copy it as a plain `int`."""
         return int, (int(self),)
 

@@ -173,7 +173,7 @@ class LocalRun:
         for stateful in self.handle.unregistered(stateful_objects):
             self.local.register_state(stateful)
 
-    def share_data(self, loader: DataLoader[Any], **arguments: Any) -> SharedLoader:
+    def share_data(self, loader: DataLoader[object], **arguments: Any) -> SharedLoader:
         """Call `LocalSteps.share_data`, and keep and return its loader.
 
         With several replicas, each also gets its own random numbers from now on.
@@ -404,7 +404,7 @@ class LocalRun:
         if own_checkpoint.name != first_checkpoint.name:
             self.handle.adopt_schedules(first_checkpoint.scheduler_positions)
 
-    def save_dict(self, collective: bool) -> dict[str, Any] | None:
+    def save_dict(self, collective: bool) -> Mapping[str, object] | None:
         """Return the state of local steps for a checkpoint that is one file. It is complete only on rank 0.
 
         A replica with a process group of its own saves only its own part, and waits for no other. Returns None, with a

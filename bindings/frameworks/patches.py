@@ -5,7 +5,6 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Collection
-from typing import Any
 
 from torch.torch_version import TorchVersion
 
@@ -14,13 +13,13 @@ from kvstore.errors import NotSupportedError
 from kvstore.torch_internals import warn_of_missing
 
 
-def require(package: str, owner: Any, *members: str) -> None:
+def require(package: str, owner: object, *members: str) -> None:
     """Raise NotSupportedError unless `owner`, an object of `package`, has all these attributes or dotted paths."""
     if missing := first_missing(owner, *members):
         raise missing_member_error(package, missing)
 
 
-def first_missing(owner: Any, *members: str) -> str | None:
+def first_missing(owner: object, *members: str) -> str | None:
     """Return "Class.member" for the first of these attributes or dotted paths that `owner` lacks, or None."""
     for member in members:
         try:
@@ -57,7 +56,7 @@ def missing_member_error(package: str, member: str) -> NotSupportedError:
     )
 
 
-def view_of(owner: Any, **attributes: Any) -> Any:
+def view_of[Owner](owner: Owner, **attributes: object) -> Owner:
     """Return an object that shares the methods and the state of `owner`, but has other values for these attributes.
 
     Unlike a patch, it affects only the code that is given the view.
@@ -65,11 +64,11 @@ def view_of(owner: Any, **attributes: Any) -> Any:
     # A property takes precedence over the entry in `__dict__`, which the two objects share.
     properties = {name: _constant_property(value) for name, value in attributes.items()}
     view_class = type(type(owner).__name__, (type(owner),), properties)
-    view: Any = object.__new__(view_class)
+    view: Owner = object.__new__(view_class)
     view.__dict__ = owner.__dict__
     return view
 
 
-def _constant_property(value: Any) -> property:
+def _constant_property(value: object) -> property:
     """Return a read-only property that always gives `value`."""
     return property(lambda self: value)

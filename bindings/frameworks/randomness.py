@@ -46,7 +46,7 @@ class OwnRandomness:
     step, through the replica's `all_gather`.
     """
 
-    def __init__(self, replica: int, device: torch.device, all_gather: Callable[[NDArray], Sequence[Any]]) -> None:
+    def __init__(self, replica: int, device: torch.device, all_gather: Callable[[NDArray], Sequence[NDArray]]) -> None:
         """Record the script's seed and the state of the generators. Nothing is seeded or exchanged yet."""
         self._replica = replica
         self._device = device

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
 
 from kvstore.bindings.torch.checkpoint.paged import load_state_dict
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
 from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.bindings.torch.model.parameters import is_sharded
 from kvstore.migrations.torch_files import load_pickled
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint.stateful import Stateful
 
 VERSION = 2
 """The format version of `state_dict`, which is {'version': 2, 'parts': their states by name}.
@@ -26,7 +31,7 @@ class ReplicaState(NamedTensors):
     shards. Files record the class's name.
     """
 
-    def __init__(self, optimizers: Iterable[Any], schedulers: Iterable[Any], scaler: Any) -> None:
+    def __init__(self, optimizers: Iterable[Stateful], schedulers: Iterable[Stateful], scaler: Stateful | None) -> None:
         """Hold the optimizers. The schedulers and the scaler are included only if there is a scaler."""
         self._parts = {f"optimizer {number}": part for number, part in enumerate(optimizers)}
 
@@ -35,12 +40,12 @@ class ReplicaState(NamedTensors):
             self._parts |= {f"scheduler {number}": part for number, part in enumerate(schedulers)} | {"scaler": scaler}
 
     @property
-    def param_groups(self) -> list[dict[str, Any]]:
+    def param_groups(self) -> list[dict[str, list[Tensor]]]:
         """The optimizers' groups with only their sharded parameters, by which saved shards become DTensors again."""
         groups = [group for part in self._parts.values() for group in getattr(part, "param_groups", ())]
         return [{"params": list(filter(is_sharded, group["params"]))} for group in groups]
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, object]:
         """Return the format version, and under "parts" the `state_dict` of each held object by name."""
         return {"version": VERSION, "parts": {name: part.state_dict() for name, part in self._parts.items()}}
 

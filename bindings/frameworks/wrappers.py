@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -32,7 +31,7 @@ def ddp_around(model: nn.Module) -> list[nn.parallel.DistributedDataParallel]:
     return []
 
 
-def inner_optimizers(optimizers: Iterable[Any]) -> list[Optimizer]:
+def inner_optimizers(optimizers: Iterable[object]) -> list[Optimizer]:
     """Return the optimizers that update the weights, given a framework's optimizers with their wrappers.
 
     Frameworks also accept a script's own class that combines several optimizers, and whose `step` runs no hooks. Its
@@ -51,7 +50,7 @@ def inner_optimizers(optimizers: Iterable[Any]) -> list[Optimizer]:
     return found
 
 
-def _parts_of(optimizer: Any, visited: set[int]) -> list[Optimizer]:
+def _parts_of(optimizer: object, visited: set[int]) -> list[Optimizer]:
     """Return the optimizer without its wrappers, or else the optimizers in its attributes.
 
     `visited` collects the `id` of each object, since a part may be in two attributes, or refer back to the whole.

@@ -6,12 +6,12 @@ import atexit
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from kvstore.bindings.huggingface import entry_points, internals, publishing
 from kvstore.bindings.huggingface.base import CommunicationCallback
-from kvstore.bindings.huggingface.internals import TrainerRun, callbacks_of
+from kvstore.bindings.huggingface.internals import Checkpoint, TrainerRun, callbacks_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.config import ENVIRONMENT, checked_level
 from kvstore.errors import ConfigError
@@ -21,9 +21,13 @@ from kvstore.runtime.command_file import note_failure_at_exit
 from kvstore.terminal import always_show_messages, write_line
 from kvstore.wording import OPTION, SCRIPT_HAS_CALLBACK
 
+if TYPE_CHECKING:
+    from transformers import Trainer
+    from transformers.trainer_utils import BestRun
+
 _LOCK_FILE = "_gradkv.lock"
 """The file by which a worker locks its output directory. `push_to_hub` skips names that begin with "_"."""
-_seen: WeakSet[Any] = WeakSet()
+_seen: WeakSet[Trainer] = WeakSet()
 """The Trainers that `attach` has already handled."""
 
 
@@ -45,13 +49,13 @@ def job_settings() -> dict[str, Any]:
     return decode_options(os.environ[ENVIRONMENT["local_steps"]])
 
 
-def _before_training(trainer: Any, checkpoint: Any) -> Any:
+def _before_training(trainer: Trainer, checkpoint: Checkpoint) -> Checkpoint:
     """Attach the callback before `train`, and return the requested `checkpoint` unchanged."""
     attach(trainer)
     return checkpoint
 
 
-def _before_search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
+def _before_search(run: Callable[..., BestRun], backend: str, trainer: Trainer, options: dict[str, object]) -> BestRun:
     """Attach the callback, except under Ray Tune, and then run the hyperparameter search."""
     # Ray Tune trains copies of the Trainer, in other processes.
     if backend != "ray":
@@ -59,7 +63,7 @@ def _before_search(run: Callable[..., Any], backend: str, trainer: Any, options:
     return run(**options)
 
 
-def attach(trainer: Any) -> None:
+def attach(trainer: Trainer) -> None:
     """Give `trainer` a `LocalStepsCallback` with the launcher's settings, and report that, once for each Trainer.
 
     A Trainer that has such a callback keeps its own. Raises ConfigError if it has a `CompressionCallback`.
@@ -106,7 +110,7 @@ class _LaunchedCallback(LocalStepsCallback):
                 run.resumed_from = own_dir / checkpoint.name
 
 
-def _choose_output_dir(trainer: Any, may_lock: bool) -> Path | None:
+def _choose_output_dir(trainer: Trainer, may_lock: bool) -> Path | None:
     """Move the Trainer's `output_dir` to this worker's subdirectory if another worker has locked it.
 
     The other worker would overwrite and delete this one's checkpoints. Returns the subdirectory, or None if the

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from axolotl.integrations.base import BasePlugin, PluginManager
 
 from kvstore.bindings.frameworks.patches import require_version
 from kvstore.bindings.huggingface.automatic import job_settings
+
+if TYPE_CHECKING:
+    from axolotl.utils.dict import DictDefault
+    from transformers import Trainer
 
 _DEFAULT_SEED = 42
 """The Trainer's default seed."""
@@ -16,7 +20,7 @@ _DEFAULT_SEED = 42
 class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read by mypy
     """An Axolotl plugin that prepares its configuration for shared data: one seed, and an end by epochs."""
 
-    def load_datasets(self, cfg: Any, preprocess: bool = False) -> None:
+    def load_datasets(self, cfg: DictDefault, preprocess: bool = False) -> None:
         """Set a default seed, without which Axolotl would shuffle and split the data differently on each machine.
 
         It returns None, so Axolotl still loads the data itself.
@@ -24,7 +28,7 @@ class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read
         if cfg.seed is None:
             cfg.seed = _DEFAULT_SEED
 
-    def post_trainer_create(self, cfg: Any, trainer: Any) -> None:
+    def post_trainer_create(self, cfg: DictDefault, trainer: Trainer) -> None:
         """Turn `max_steps` back into epochs, and the warm-up into a share of the run.
 
         Axolotl derives the steps from `num_epochs` for one machine, so N machines would train N times as much. Nothing

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import nn
@@ -25,14 +25,14 @@ from kvstore.bindings.frameworks.life_cycle import Communicator
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.huggingface import internals, publishing
-from kvstore.bindings.huggingface.internals import TrainerRun, TrainingLoop, callbacks_of
+from kvstore.bindings.huggingface.internals import Checkpoint, TrainerRun, TrainingLoop, callbacks_of
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.checkpoint.versions import discard, previous_versions, supersede
 from kvstore.errors import ConfigError
 from kvstore.terminal import inform
 
 if TYPE_CHECKING:
-    from transformers import Trainer
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
 try:
     from transformers import TrainerCallback
@@ -129,7 +129,7 @@ class TrainerExtension:
         for target in moves.values():
             discard(previous_versions(target))
 
-    def _add_metrics(self, logs: dict[str, Any]) -> None:
+    def _add_metrics(self, logs: dict[str, float]) -> None:
         """Add the interval's communication metrics to `logs`, if that is a log of the training loss.
 
         The final summary gets them only if something was sent since the last log.
@@ -156,7 +156,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         """Return the state for a copy, which has the settings but takes no part in the current run."""
         return vars(self) | {"_cycle": copy.copy(self._cycle), "_loop": None, "_extension": None}
 
-    def attach(self, trainer: Any) -> None:
+    def attach(self, trainer: Trainer) -> None:
         """Add this callback to a Trainer, unless it is there already. Call it on every process, before `train`.
 
         `Trainer(callbacks=[callback])` and `trainer.add_callback(callback)` have the same effect. Under FSDP2 it has
@@ -181,7 +181,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         if not same_class:
             trainer.add_callback(self)
 
-    def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object) -> None:
         """Add the callback's state to the checkpoint if it is missing, as when a Trainer saves in its own way.
 
         It does nothing without a run, or with `save_only_model`.
@@ -189,13 +189,13 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         if self._extension is not None and not args.save_only_model:
             self._extension.complete_checkpoint()
 
-    def _attach(self, trainer: Any) -> None:
+    def _attach(self, trainer: Trainer) -> None:
         """Prepare the Trainer, and have its training loops run within `_training`. It is safe to call twice."""
         internals.around_training_loop(trainer, _training_of_callbacks)
         self._prepare(trainer)
         _ATTACHED.setdefault(trainer, WeakSet()).add(self)
 
-    def _prepare(self, trainer: Any) -> None:
+    def _prepare(self, trainer: Trainer) -> None:
         """Replace DDP's initial broadcast, and patch how the Trainer publishes. It is safe to call twice.
 
         On workers other than 0, uploads are turned off, and the run's name gets the suffix '-worker-N'.
@@ -216,7 +216,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         finally:
             self._loop = None
 
-    def _new_run(self, state: Any) -> TrainerRun:
+    def _new_run(self, state: TrainerState) -> TrainerRun:
         """Return a `TrainerRun` for the running training loop, whose Trainer has this `state`.
 
         Raises ConfigError if `_training` encloses no such loop.
@@ -236,7 +236,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         self._extension = None
 
 
-def _own_tensors(trainer: Any, module: nn.Module) -> set[int]:
+def _own_tensors(trainer: Trainer, module: nn.Module) -> set[int]:
     """Return the `id` of each tensor of `module` that the Trainer's current callbacks keep out of the broadcast."""
     return {tensor for each in callbacks_of(trainer, CommunicationCallback) for tensor in each._own_tensors(module)}
 
@@ -252,14 +252,14 @@ def _training_of_callbacks(loop: TrainingLoop) -> Iterator[None]:
         yield
 
 
-def _attach_new_callbacks(trainer: Any) -> None:
+def _attach_new_callbacks(trainer: Trainer) -> None:
     """Attach those of the Trainer's callbacks that are not attached to it yet."""
     for callback in callbacks_of(trainer, CommunicationCallback):
         if callback not in _ATTACHED.get(trainer, ()):
             callback._attach(trainer)
 
 
-def _before_training(trainer: Any, checkpoint: Any) -> Any:
+def _before_training(trainer: Trainer, checkpoint: Checkpoint) -> Checkpoint:
     """Attach the callbacks that `add_callback` has not seen, as in a copied Trainer. Return `checkpoint` unchanged."""
     _attach_new_callbacks(trainer)
     return checkpoint

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from statistics import fmean
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -16,6 +17,9 @@ from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics, overr
 from kvstore.bindings.huggingface.known_trainers import is_known
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.local_steps.replica.group import Replica
+
+if TYPE_CHECKING:
+    from transformers import Trainer
 
 COLLECTIVES = ("gather", "gather_for_metrics", "reduce", "pad_across_processes")
 
@@ -40,7 +44,7 @@ class StepCollectives:
         self._within_replica = WithinReplica(replica)
         self._in_step = False
 
-        self._narrowed_trainer: Any = None
+        self._narrowed_trainer: Trainer | None = None
         if is_known(type(trainer)) and "training_step" not in vars(trainer):
             # The model, its hooks and `compute_loss_func` run within the step too, and are the user's code. They can
             # reach only the real accelerator, so just the trainer's own methods get the narrowed one.
@@ -51,7 +55,7 @@ class StepCollectives:
         for name in COLLECTIVES if gather_within_replica else ():
             run.around_collective(name, partial(self._collective, name))
 
-    def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _training_step[**P](self, method: Callable[P, torch.Tensor], *args: P.args, **kwargs: P.kwargs) -> object:
         """Run the Trainer's `training_step` and return its result, with `_in_step` set meanwhile.
 
         A known trainer's step runs on a view of the trainer whose collectives are *narrowed*: they cover only this
@@ -65,14 +69,14 @@ class StepCollectives:
         finally:
             self._in_step = False
 
-    def _collective(self, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _collective(self, name: str, method: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Run the accelerator's collective `name` within the replica during a training step, and else by `method`."""
         # A step may run an evaluation, whose collectives must cover all processes.
         if self._in_step and self._trainer.model.training:
             return self._narrowed_collective(name, *args, **kwargs)
         return method(*args, **kwargs)
 
-    def _narrowed_collective(self, name: str, *args: Any, **kwargs: Any) -> Any:
+    def _narrowed_collective(self, name: str, *args: object, **kwargs: object) -> object:
         """Run the collective `name` over this replica's processes only, and set `narrowed`."""
         self.narrowed = True
         return getattr(self._within_replica, name)(*args, **kwargs)
@@ -85,7 +89,7 @@ class DeferredCollectives:
     TRL's metrics until `flush`.
     """
 
-    def __init__(self, run: TrainerRun, loader: Any, replica: Replica, gather_within_replica: bool) -> None:
+    def __init__(self, run: TrainerRun, loader: object, replica: Replica, gather_within_replica: bool) -> None:
         """Patch the run's Trainer, and report a loader whose batches rank 0 would broadcast to all machines."""
         self._trainer = run.trainer
         args = run.trainer.args
@@ -141,7 +145,7 @@ class DeferredCollectives:
             merged[name] = [fmean(row[i] for row in series if i < len(row)) for i in range(max(map(len, series)))]
         self._trl.replace(sum(counts), merged)
 
-    def _gather_json(self, value: Any) -> list[Any]:
+    def _gather_json(self, value: object) -> list[Any]:
         """Return every process's `value`, which must fit JSON, in rank order.
 
         This is a collective over all of the accelerator's processes, which sends the JSON as a padded byte tensor.
@@ -169,11 +173,11 @@ class WithinReplica:
         """Keep the `replica` whose processes take part. The accelerator is not patched here."""
         self._replica = replica
 
-    def gather(self, tensor: Any) -> Any:
+    def gather[Data](self, tensor: Data) -> Data:
         """Return each tensor concatenated over the replica's processes, along its first dimension."""
         return _map(lambda own: torch.cat(self._all_gather(torch.atleast_1d(own))), tensor)
 
-    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+    def gather_for_metrics(self, input_data: object, use_gather_object: bool = False) -> object:
         """Gather tensors within the replica, or any other objects from all processes.
 
         Unlike in accelerate, the samples that pad an epoch's last batch are kept, since they are trained on.
@@ -184,7 +188,7 @@ class WithinReplica:
         # Only accelerate can send arbitrary objects, and it gathers them from all processes.
         return list(_utils().gather_object(input_data))
 
-    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+    def reduce[Data](self, tensor: Data, reduction: str = "sum", scale: float = 1.0) -> Data:
         """Return each tensor's sum, mean or maximum over the replica's processes.
 
         `scale` is ignored: as in accelerate, it applies only to XLA.
@@ -198,7 +202,9 @@ class WithinReplica:
 
         return _map(reduce_one, tensor)
 
-    def pad_across_processes(self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False) -> Any:
+    def pad_across_processes[Data](
+        self, tensor: Data, dim: int = 0, pad_index: int = 0, pad_first: bool = False
+    ) -> Data:
         """Pad each tensor with `pad_index` along `dim`, to the largest size that a process of the replica has."""
 
         def pad(own: torch.Tensor) -> torch.Tensor:
@@ -218,7 +224,7 @@ class WithinReplica:
         """Return this tensor from every process of the replica, detached and on the device of `own`."""
         return [part.to(own.device) for part in self._exchange(own.detach())]
 
-    def _exchange(self, value: Any) -> list[Any]:
+    def _exchange[Value](self, value: Value) -> list[Value]:
         """Return `value` from every process of the replica. It is sent in serialized form.
 
         This is an all-gather, which all of them must call. A replica of one process returns `[value]` without
@@ -229,17 +235,18 @@ class WithinReplica:
         return [deserialize(part) for part in self._replica.all_gather_bytes(serialize(value))]
 
 
-def _utils() -> Any:
+def _utils() -> ModuleType:
     """Return `accelerate.utils`, which the Trainer has imported. This module must be importable without it."""
     return sys.modules["accelerate.utils"]
 
 
-def _map(function: Callable[[torch.Tensor], torch.Tensor], data: Any) -> Any:
+def _map[Data](function: Callable[[torch.Tensor], torch.Tensor], data: Data) -> Data:
     """Apply `function` to each tensor in nested containers. Raises TypeError for a value of any other type."""
-    return _utils().recursively_apply(function, data, error_on_other_type=True)
+    mapped: Data = _utils().recursively_apply(function, data, error_on_other_type=True)
+    return mapped
 
 
-def _has_only_tensors(data: Any) -> bool:
+def _has_only_tensors(data: object) -> bool:
     """Return whether `data` is a tensor, or nested lists, tuples and dicts with nothing but tensors."""
     try:
         _map(lambda tensor: tensor, data)

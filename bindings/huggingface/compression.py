@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 import torch
+from torch.utils.data import DataLoader
 
 from kvstore.bindings.accelerate import checks
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
@@ -23,6 +24,7 @@ from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface.base import CommunicationCallback, TrainerExtension
 from kvstore.bindings.huggingface.entry_points import install as install_entry_points
 from kvstore.bindings.huggingface.internals import (
+    StepBatches,
     TrainerRun,
     around_batches_of_step,
     around_train_loader,
@@ -36,7 +38,11 @@ from kvstore.bindings.torch.ddp.job.job import JobChannel, find_job, job_to_aver
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 
-_SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
+if TYPE_CHECKING:
+    from accelerate.data_loader import DataLoaderShard
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+
+_SHARDING_TRAINERS: WeakSet[Trainer] = WeakSet()
 """The Trainers whose loader comes from `_loader_of_job`."""
 
 
@@ -88,7 +94,7 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
         self._share_data = share_data
         install_entry_points()
 
-    def _prepare(self, trainer: Any) -> None:
+    def _prepare(self, trainer: Trainer) -> None:
         """Also choose FSDP2's mesh, and unless `share_data` is False have the Trainer's loader sharded over the job."""
         super()._prepare(trainer)
         choose_mesh(trainer.accelerator)
@@ -106,7 +112,9 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
             checkpoint and self._cycle.was_saved_unshared(Path(checkpoint))
         )
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Check the setup, register the compressing hook, and load its state if the Trainer resumes.
 
         In a single process, it only warns. Under `gradkv launch`, it also extends `average_tokens_across_devices` to
@@ -142,7 +150,9 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
                 _count_tokens_of_job(run, job_channel)
             self._extension = TrainerExtension(run, self._cycle)
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Undo the callback's changes to the Trainer. The hook stays on the model, for the next call of `train`."""
         self._close()
 
@@ -163,7 +173,7 @@ def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
         return
     processes = trainer.accelerator.num_processes
 
-    def get_batch_samples(method: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+    def get_batch_samples[**P](method: Callable[P, StepBatches], *args: P.args, **kwargs: P.kwargs) -> StepBatches:
         """Return a step's batches, and this machine's token count as if the job's tokens were spread evenly.
 
         This takes an all-gather over the job. A count of None is passed on without one.
@@ -182,7 +192,9 @@ def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
     around_batches_of_step(run, run.trainer, get_batch_samples)
 
 
-def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any:
+def _loader_of_job(
+    trainer: Trainer, get_train_dataloader: Callable[[], DataLoader[object]]
+) -> DataLoader[object] | DataLoaderShard:
     """Return the Trainer's loader, sharded over the job if it has a `CompressionCallback` that shards the data.
 
     Otherwise the result of `get_train_dataloader` is returned unchanged.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import peft
 import torch
@@ -16,6 +16,9 @@ import transformers
 
 from kvstore.bindings.huggingface.automatic import job_settings
 from kvstore.bindings.huggingface.publishing import own_worker
+
+if TYPE_CHECKING:
+    from transformers import TrainerControl, TrainerState, TrainingArguments
 
 ROUNDS = 6
 """The number of rounds that the data suffices for, with two workers."""
@@ -38,7 +41,9 @@ class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-igno
         self._profiler = torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU])
         self.milliseconds: dict[str, float] = {}
 
-    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
+    ) -> None:
         """Start the profiler before the timed rounds. After them, stop it and read the `gradkv::` stages."""
         if state.global_step == self._first_step:
             self._profiler.start()
@@ -61,7 +66,7 @@ def describe_device() -> str:
     return f"CPU; PyTorch is built for {build if torch.version.hip or torch.version.cuda else 'CPUs only'}"
 
 
-def new_model() -> Any:
+def new_model() -> peft.PeftModel:
     """Return a seeded one-layer Llama with a LoRA adapter.
 
     The adapter's matrices are large enough to be compressed. Eager attention is deterministic on a GPU.
@@ -69,12 +74,11 @@ def new_model() -> Any:
     transformers.set_seed(0)
     sizes = {"vocab_size": VOCABULARY, "hidden_size": 256, "intermediate_size": 256}
     config = transformers.AutoConfig.for_model("llama", num_hidden_layers=1, num_attention_heads=4, **sizes)
-    models: Any = transformers.AutoModelForCausalLM
-    model = models.from_config(config, attn_implementation="eager")
+    model = transformers.AutoModelForCausalLM.from_config(config, attn_implementation="eager")
     return peft.get_peft_model(model, peft.LoraConfig(r=64, target_modules="all-linear", task_type="CAUSAL_LM"))
 
 
-def train(rank: int) -> dict[str, Any]:
+def train(rank: int) -> dict[str, object]:
     """Train the tiny model for one epoch, and save its adapter to adapter-RANK.
 
     Returns the losses before and after training, and the milliseconds of each stage of a round.
@@ -84,7 +88,7 @@ def train(rank: int) -> dict[str, Any]:
 
     # Each row counts upwards from its first token.
     rows = (torch.arange(2 * ROUNDS * sync_every * BATCH)[:, None] + torch.arange(TOKENS)) % VOCABULARY
-    dataset: Any = [{"input_ids": row, "labels": row} for row in rows]
+    dataset = [{"input_ids": row, "labels": row} for row in rows]
 
     arguments = transformers.TrainingArguments(
         output_dir=f"adapter-{rank}",
@@ -120,7 +124,7 @@ def main() -> None:
     """
     rank = own_worker()
     path = Path(f"worker-{rank}.json")
-    report: dict[str, Any] = {"device": describe_device(), "has_gpu": torch.cuda.is_available()}
+    report: dict[str, object] = {"device": describe_device(), "has_gpu": torch.cuda.is_available()}
 
     # Write a first report now, in case training crashes.
     path.write_text(json.dumps(report))

@@ -10,7 +10,7 @@ import functools
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvstore.bindings.frameworks.data_default import shares_by_default
 from kvstore.bindings.frameworks.local_training import LocalTraining
@@ -26,6 +26,10 @@ from kvstore.config import ENVIRONMENT
 from kvstore.local_steps.resume.run_order import has_trained
 from kvstore.store import KVStore
 from kvstore.wording import is_configured_by_launcher
+
+if TYPE_CHECKING:
+    from transformers import Trainer
+    from transformers.trainer_utils import BestRun
 
 
 @functools.cache
@@ -52,7 +56,7 @@ def shares_data_by_default(loop: internals.TrainingLoop, training: LocalTraining
     return internals.holds_in_any_process(trainer, shares)
 
 
-def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
+def _choose_checkpoint(trainer: Trainer, requested: internals.Checkpoint) -> internals.Checkpoint:
     """Return the checkpoint that `train` resumes from, given the `requested` `resume_from_checkpoint`.
 
     With local steps, `checkpoint_to_resume` chooses if a checkpoint is requested, and either the Trainer's processes
@@ -83,7 +87,7 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
     return requested
 
 
-def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
+def _search(run: Callable[..., BestRun], backend: str, trainer: Trainer, options: dict[str, Any]) -> BestRun:
     """Run a hyperparameter search as `run(**options)`. Workers that train together must run the same trials.
 
     Under Optuna they search together, and the result is the first worker's best run. Under other backends, their trials
@@ -113,13 +117,13 @@ def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[s
         return shared_search.first_workers_best(run(**options))
 
 
-def _local_training(trainer: Any) -> LocalTraining | None:
+def _local_training(trainer: Trainer) -> LocalTraining | None:
     """Return the `LocalTraining` of the Trainer's `LocalStepsCallback`, unless it has none or will train alone."""
     cycles = (callback._cycle for callback in internals.callbacks_of(trainer, CommunicationCallback))
     return next((each for each in cycles if isinstance(each, LocalTraining) and each.has_store), None)
 
 
-def _is_one_worker(trainer: Any) -> bool:
+def _is_one_worker(trainer: Trainer) -> bool:
     """Return whether the Trainer's processes together are one worker of the job. All of them call it.
 
     A single process always is. Otherwise they gather their worker ranks, which must all come from a launcher and be
@@ -133,7 +137,7 @@ def _is_one_worker(trainer: Any) -> bool:
     return min(workers) == max(workers) >= 0
 
 
-def _join(trainer: Any, training: LocalTraining) -> KVStore | None:
+def _join(trainer: Trainer, training: LocalTraining) -> KVStore | None:
     """Join the job ahead of the training run, and return the store. Other processes than process zero get None.
 
     The run then uses the same store.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
@@ -261,7 +261,7 @@ class LocalStepsExtension(TrainerExtension):
         if self.run.local.group_spans_replicas:
             self.run.local.kvstore.barrier()  # Unlike the process group's barrier, it survives a slow download.
 
-    def _add_metrics(self, logs: dict[str, Any]) -> None:
+    def _add_metrics(self, logs: dict[str, float]) -> None:
         """Add the communication metrics to `logs`. For the final summary, finish first and correct its figures."""
         if "train_loss" in logs:  # The final summary includes the last round.
             self._finish()

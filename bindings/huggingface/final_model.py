@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,6 +20,9 @@ from kvstore.bindings.huggingface.internals import TrainerRun, save_without_uplo
 from kvstore.bindings.huggingface.known_trainers import SAVE, SAVE_METHODS
 from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModelUploader
 from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden, library_method
+
+if TYPE_CHECKING:
+    from transformers import Trainer
 
 BEST_MODEL = "best-model"
 """The folder for the adopted best model, in the output directory.
@@ -94,7 +97,7 @@ class FinalReport:
         # A worker with another loop than the Trainer's sends no note.
         self._notes = {worker: msgspec.convert(note, _WorkerFigures) for worker, note in notes.items() if note}
 
-    def complete_summary(self, logs: dict[str, Any]) -> None:
+    def complete_summary(self, logs: dict[str, float]) -> None:
         """Add the other workers' counters to the state and `logs`, and make `train_loss` the mean over all workers.
 
         It first moves the Trainer to the job's last step, and evaluates again if an evaluation is stale. The counters
@@ -191,7 +194,7 @@ class FinalReport:
         )
 
 
-def follow_trainer(final_model: FinalModelUploader, trainer: Any) -> None:
+def follow_trainer(final_model: FinalModelUploader, trainer: Trainer) -> None:
     """Set up `final_model` to export this Trainer's files, but only its floor until `is_deferred` is cleared.
 
     The *floor* is the fallback export: the weights of the last round, and the configuration.
@@ -200,7 +203,7 @@ def follow_trainer(final_model: FinalModelUploader, trainer: Any) -> None:
     final_model.framework_save = partial(_save_for_export, final_model, trainer)
 
 
-def save_with_library(final_model: FinalModelUploader, trainer: Any, folder: str) -> None:
+def save_with_library(final_model: FinalModelUploader, trainer: Trainer, folder: str) -> None:
     """Write the Trainer's model to `folder` as `save_model` does, but without calling the script's overrides.
 
     If the script has any, the result is as close to that as the libraries' own methods can get.
@@ -216,7 +219,7 @@ def save_with_library(final_model: FinalModelUploader, trainer: Any, folder: str
         _save_parts(final_model, trainer, folder)
 
 
-def _save_for_export(final_model: FinalModelUploader, trainer: Any, folder: str) -> str:
+def _save_for_export(final_model: FinalModelUploader, trainer: Trainer, folder: str) -> str:
     """Write the files for `gradkv export` to `folder`, and return a description of their source for the user.
 
     Under FSDP, or for a model without `save_pretrained`, the model and the processor are saved separately. Otherwise
@@ -233,7 +236,7 @@ def _save_for_export(final_model: FinalModelUploader, trainer: Any, folder: str)
     return "the files of trainer.save_model"
 
 
-def _script_takes_part(trainer: Any) -> bool:
+def _script_takes_part(trainer: Trainer) -> bool:
     """Return whether `save_model` would run a method that the script has overridden.
 
     Those are the Trainer's `SAVE_METHODS`, and `save_pretrained` of the model or its processor.
@@ -241,12 +244,12 @@ def _script_takes_part(trainer: Any) -> bool:
     return any(is_overridden(trainer, name) for name in SAVE_METHODS) or _script_saves_parts(trainer)
 
 
-def _script_saves_parts(trainer: Any) -> bool:
+def _script_saves_parts(trainer: Trainer) -> bool:
     """Return whether the script has overridden `save_pretrained` of the model or of its processor."""
     return any(is_overridden(part, "save_pretrained") for part in (unwrapped(trainer.model), _processor(trainer)))
 
 
-def _save_parts(final_model: FinalModelUploader, trainer: Any, folder: str) -> str:
+def _save_parts(final_model: FinalModelUploader, trainer: Trainer, folder: str) -> str:
     """Save the model in `final_model`'s default way, and then the processor. Return the source's description."""
     source = final_model.save_by_default(folder, with_frozen=True)
     if save := library_method(_processor(trainer), "save_pretrained"):
@@ -254,6 +257,6 @@ def _save_parts(final_model: FinalModelUploader, trainer: Any, folder: str) -> s
     return source
 
 
-def _processor(trainer: Any) -> Any:
+def _processor(trainer: Trainer) -> object:
     """Return the Trainer's tokenizer or processor, or else its data collator's tokenizer, or None."""
     return trainer.processing_class or getattr(trainer.data_collator, "tokenizer", None)

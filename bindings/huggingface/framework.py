@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from torch import nn
@@ -37,6 +37,10 @@ from kvstore.group.mismatch import accepts_mismatch
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import Settings
 from kvstore.terminal import inform
+
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainerCallback, TrainerState, TrainingArguments
+    from transformers.trainer_callback import ExportableState
 
 _HYPERPARAMETERS = ("lr_scheduler_type", "max_grad_norm", "label_smoothing_factor")
 """The fields of `TrainingArguments` that are compared between machines. A difference is refused."""
@@ -174,7 +178,7 @@ class TrainerFramework(Framework):
             run.register([unwrapped(self.spec.model)])
 
 
-def _check_common_steps(args: Any, state: Any, settings: Settings) -> None:
+def _check_common_steps(args: TrainingArguments, state: TrainerState, settings: Settings) -> None:
     """Refuse settings with which one replica would skip a step at which the Trainer waits for all its processes.
 
     It is for a Trainer that spans several replicas. `round_deadline` is always refused. `balance` needs a fixed
@@ -201,7 +205,7 @@ def _check_common_steps(args: Any, state: Any, settings: Settings) -> None:
             raise ConfigError(f"{problem}: set {kind}_strategy='steps' and {kind}_steps to such a multiple, {remedy}")
 
 
-def _refuse_moving_copies(trainer: Any) -> None:
+def _refuse_moving_copies(trainer: Trainer) -> None:
     """Raise ConfigError if a callback of the Trainer moves a copy of the weights. Call it with several replicas.
 
     An example is DPO's reference with `sync_ref_model`. Between rounds, each replica would move its copy towards its
@@ -215,7 +219,7 @@ def _refuse_moving_copies(trainer: Any) -> None:
             )
 
 
-def _moving_references(trainer: Any) -> dict[str, nn.Module]:
+def _moving_references(trainer: Trainer) -> dict[str, nn.Module]:
     """Return the reference and teacher models that the Trainer's callbacks move, by their name in a checkpoint.
 
     Each is a part of the versioned entry of `FrameworkState`, and holds the model's state dict. A model whose part is
@@ -225,7 +229,7 @@ def _moving_references(trainer: Any) -> dict[str, nn.Module]:
     return {f"reference model {index}": model for index, model in enumerate(references) if model is not None}
 
 
-def _trl_callbacks(trainer: Any, name: str) -> list[Any]:
+def _trl_callbacks(trainer: Trainer, name: str) -> list[TrainerCallback]:
     """Return the Trainer's callbacks of TRL's class `name` or a subclass. TRL's versions have it in various modules."""
     return [
         callback
@@ -234,7 +238,7 @@ def _trl_callbacks(trainer: Any, name: str) -> list[Any]:
     ]
 
 
-def own_counters(trainer: Any, of_others: Mapping[str, float]) -> dict[str, float]:
+def own_counters(trainer: Trainer, of_others: Mapping[str, float]) -> dict[str, float]:
     """Return this worker's own counts of floating-point operations and input tokens.
 
     At the end of training, the Trainer's state includes the other workers' counts, `of_others`, which are subtracted.
@@ -247,7 +251,7 @@ def own_counters(trainer: Any, of_others: Mapping[str, float]) -> dict[str, floa
     return {name: count - of_others.get(name, 0) for name, count in counters.items()}
 
 
-def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> dict[str, object]:
+def save_state(trainer: Trainer, of_others: Mapping[str, float] | None = None) -> dict[str, object]:
     """Return the Trainer's state, its stateful callbacks' attributes, its scaler and moving references, by name.
 
     Nothing is written to disk. The part "state" is msgpack bytes, without the fields in `_OF_THIS_RUN`.
@@ -268,7 +272,7 @@ def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> di
     return parts
 
 
-def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
+def load_state(trainer: Trainer, parts: Mapping[str, Any]) -> None:
     """Restore the Trainer's state, stateful callbacks, scaler and moving references from a result of `save_state`.
 
     Missing parts are skipped. The callbacks keep their identity, and the arguments that the script has given them.
@@ -286,7 +290,7 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
             reference.load_state_dict(parts[name])
 
 
-def _forget_missing_best(trainer: Any) -> None:
+def _forget_missing_best(trainer: Trainer) -> None:
     """Clear the Trainer's best checkpoint and metric, with a message, if that directory is not on this machine.
 
     Raises CheckpointError instead if the job may have to end with that model, unless the user accepts its loss.
@@ -309,15 +313,15 @@ def _forget_missing_best(trainer: Any) -> None:
     state.best_model_checkpoint = state.best_metric = state.best_global_step = None
 
 
-def _stateful_callbacks(trainer: Any) -> dict[str, Any]:
+def _stateful_callbacks(trainer: Trainer) -> dict[str, ExportableState]:
     """Return the Trainer's `ExportableState` callbacks, keyed by class name and index within that class."""
-    named: dict[str, Any] = {}
+    named: dict[str, ExportableState] = {}
     for callback in callbacks_of(trainer, sys.modules["transformers.trainer_callback"].ExportableState):
         index = sum(type(other) is type(callback) for other in named.values())
         named[f"{type(callback).__name__} {index}"] = callback
     return named
 
 
-def _plain(value: Any) -> Any:
+def _plain(value: object) -> object:
     """Convert a value that msgpack cannot encode: an array or tensor to a list or number, anything else to text."""
     return value.tolist() if hasattr(value, "tolist") else str(value)

@@ -50,30 +50,47 @@ import importlib
 import logging
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 from kvstore.bindings.accelerate.internals import save_first_replica, uses_fsdp2
 from kvstore.bindings.frameworks.patches import Patches, missing_member_error, require, require_version, view_of
 
+if TYPE_CHECKING:
+    from optuna import Study, Trial
+    from optuna.trial import FrozenTrial
+    from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+    from transformers.hyperparameter_search import HyperParamSearchBackendBase
+    from transformers.trainer_callback import ExportableState
+    from transformers.trainer_utils import BestRun, TrainOutput
+
 _MEMBERS = ("_get_output_dir", "_save_checkpoint", "log", "callback_handler.callbacks", "model_wrapped", "accelerator")
 _TRAIN_ARGUMENTS = ("resume_from_checkpoint", "trial")
+
+type Checkpoint = str | Path | bool | None
+"""A value of `resume_from_checkpoint`: a directory, True for the latest one, or a false value for none."""
+type StepBatches = tuple[list[object], Tensor | int | None]
+"""The result of `get_batch_samples`: the batches of a step, and the number of their tokens if the loss needs it."""
 
 
 class TrainingLoop(NamedTuple):
     """A running call of a Trainer's training loop."""
 
-    trainer: Any
+    trainer: Trainer
     arguments: Mapping[str, Any]
     """The keyword arguments of the call, which name its checkpoint and its trial."""
 
 
-def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
+def before_any_training(callback: Callable[[Trainer, Checkpoint], Checkpoint]) -> None:
     """Patch the `Trainer` class so that every `train` first calls `callback(trainer, resume_from_checkpoint)`.
 
     The callback's result replaces `resume_from_checkpoint`.
@@ -82,14 +99,14 @@ def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
     original = trainer_class.train  # Not `_inner_training_loop`, whose source some tools read and replace.
 
     @functools.wraps(original)
-    def train(self: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def train(self: Trainer, resume_from_checkpoint: Checkpoint = None, *args: object, **kwargs: object) -> TrainOutput:
         """Call the original `train` with the checkpoint that the callback chooses."""
         return original(self, callback(self, resume_from_checkpoint), *args, **kwargs)
 
     trainer_class.train = train
 
 
-def after_any_added_callback(callback: Callable[[Any], None]) -> None:
+def after_any_added_callback(callback: Callable[[Trainer], None]) -> None:
     """Patch the `Trainer` class so that every `add_callback` ends by calling `callback(trainer)`.
 
     The Trainer's constructor adds its progress bar that way, once it has its accelerator and the script's callbacks.
@@ -99,7 +116,7 @@ def after_any_added_callback(callback: Callable[[Any], None]) -> None:
     original = trainer_class.add_callback
 
     @functools.wraps(original)
-    def add_callback(self: Any, *args: Any, **kwargs: Any) -> None:
+    def add_callback(self: Trainer, *args: object, **kwargs: object) -> None:
         """Call the original `add_callback`, and then the callback."""
         original(self, *args, **kwargs)
         callback(self)
@@ -107,14 +124,14 @@ def after_any_added_callback(callback: Callable[[Any], None]) -> None:
     trainer_class.add_callback = add_callback
 
 
-def around_training_loop(trainer: Any, context: Callable[[TrainingLoop], AbstractContextManager[Any]]) -> None:
+def around_training_loop(trainer: Trainer, context: Callable[[TrainingLoop], AbstractContextManager[None]]) -> None:
     """Permanently run each of the Trainer's training loops within `context(loop)`, from before it creates its loader.
 
     If the loop's output has a `train_loss` metric, its `training_loss` is set to that value. Raises NotSupportedError
     if transformers lacks a member.
     """
 
-    def training_loop(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def training_loop(method: Callable[..., TrainOutput], *args: object, **kwargs: object) -> TrainOutput:
         """Run the loop within a new context, and make its output's `training_loss` match the logged value."""
         with context(TrainingLoop(trainer, kwargs)):
             output = method(*args, **kwargs)
@@ -132,7 +149,7 @@ def around_training_loop(trainer: Any, context: Callable[[TrainingLoop], Abstrac
     Patches().wrap(trainer, "_inner_training_loop", training_loop)
 
 
-def around_any_search(wrapper: Callable[[Callable[..., Any], str, Any, dict[str, Any]], Any]) -> None:
+def around_any_search(wrapper: Callable[[Callable[..., BestRun], str, Trainer, dict[str, object]], BestRun]) -> None:
     """Turn every hyperparameter search of this process into `wrapper(run, backend, trainer, options)`.
 
     This permanently patches `run` on the classes of all of transformers' search backends.
@@ -140,7 +157,13 @@ def around_any_search(wrapper: Callable[[Callable[..., Any], str, Any, dict[str,
     `backend` is a name such as 'optuna', and `run(**options)` runs the original search.
     """
 
-    def run(self: Any, original: Callable[..., Any], trainer: Any, *args: Any, **options: Any) -> Any:
+    def run(
+        self: HyperParamSearchBackendBase,
+        original: Callable[..., BestRun],
+        trainer: Trainer,
+        *args: object,
+        **options: object,
+    ) -> BestRun:
         """Call the wrapper with a backend's original `run`, bound to this search's trainer and arguments."""
         return wrapper(functools.partial(original, self, trainer, *args), self.name, trainer, options)
 
@@ -148,20 +171,20 @@ def around_any_search(wrapper: Callable[[Callable[..., Any], str, Any, dict[str,
         backend.run = functools.partialmethod(run, backend.run)
 
 
-def around_trial(patches: Patches, trainer: Any, wrapper: Callable[..., Any]) -> None:
+def around_trial(patches: Patches, trainer: Trainer, wrapper: Callable[..., object]) -> None:
     """Turn the training of each trial of a search into `wrapper(train, *args, trial=trial, **kwargs)`."""
     patches.wrap(trainer, "train", wrapper)
 
 
-def around_pruning(patches: Patches, trial: Any, wrapper: Callable[[Callable[[], bool]], bool]) -> None:
+def around_pruning(patches: Patches, trial: Trial, wrapper: Callable[[Callable[[], bool]], bool]) -> None:
     """Patch an Optuna trial so that `wrapper(should_prune)` decides whether it is pruned."""
     patches.wrap(trial, "should_prune", wrapper)
 
 
-def after_report_to_search(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
+def after_report_to_search(patches: Patches, trainer: Trainer, callback: Callable[[], None]) -> None:
     """Call `callback` in all processes after each evaluation within a trial, once the pruner has seen it."""
 
-    def report(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def report[**P](method: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Report the evaluation to the search, and then call the callback."""
         method(*args, **kwargs)
         callback()
@@ -170,48 +193,48 @@ def after_report_to_search(patches: Patches, trainer: Any, callback: Callable[[]
     patches.wrap(trainer, "_report_to_hp_search", report)
 
 
-def set_objective(trainer: Any, objective: Any) -> None:
+def set_objective(trainer: Trainer, objective: float | list[float]) -> None:
     """Set `trainer.objective`, the result of the current trial, in this process."""
     trainer.objective = objective
 
 
-def is_study_stopped(study: Any) -> bool:
+def is_study_stopped(study: Study) -> bool:
     """Return whether `stop` was called on an Optuna study, so that its search ends after the current trial."""
     return bool(study._stop_flag)
 
 
-def set_study_stopped(study: Any, is_stopped: bool) -> None:
+def set_study_stopped(study: Study, is_stopped: bool) -> None:
     """End an Optuna study's search after the current trial, or withdraw an earlier `stop`."""
     study._stop_flag = is_stopped
 
 
-def enqueued_parameters(trial: Any) -> dict[str, Any]:
+def enqueued_parameters(trial: FrozenTrial) -> dict[str, object]:
     """Return the parameters that `enqueue_trial` has fixed for an Optuna trial that is about to begin."""
     return dict(trial.system_attrs.get("fixed_params", {}))
 
 
-def enqueue_parameters(trial: Any, parameters: Mapping[str, Any]) -> None:
+def enqueue_parameters(trial: FrozenTrial, parameters: Mapping[str, object]) -> None:
     """Fix parameters of an Optuna trial from within a sampler's `before_trial`, as `enqueue_trial` would have."""
     trial.system_attrs["fixed_params"] = parameters
 
 
-def stop_training(trainer: Any) -> None:
+def stop_training(trainer: Trainer) -> None:
     """Set the Trainer's `control.should_training_stop`, so that its loop ends at its next check."""
     trainer.control.should_training_stop = True
 
 
-def gather_numbers(trainer: Any, own: int) -> list[int]:
+def gather_numbers(trainer: Trainer, own: int) -> list[int]:
     """Return the number that each of the Trainer's processes has passed. This is a collective."""
     numbers: list[int] = trainer.accelerator.gather(torch.tensor([own], device=trainer.args.device)).tolist()
     return numbers
 
 
-def holds_in_any_process(trainer: Any, condition: bool) -> bool:
+def holds_in_any_process(trainer: Trainer, condition: bool) -> bool:
     """Return whether `condition` is true in any of the Trainer's processes. This is a collective."""
     return any(gather_numbers(trainer, int(condition)))
 
 
-def loads_standard_weights(trainer: Any) -> bool:
+def loads_standard_weights(trainer: Trainer) -> bool:
     """Return whether the Trainer's `_load_from_checkpoint` is transformers' own, neither overridden nor patched.
 
     It then reads a checkpoint's weights from files of the usual names.
@@ -220,7 +243,7 @@ def loads_standard_weights(trainer: Any) -> bool:
     return standard is not None and getattr(trainer._load_from_checkpoint, "__func__", None) is standard
 
 
-def keep_all_trainers_from_hub(instead_of_repository: Callable[[Any], None]) -> None:
+def keep_all_trainers_from_hub(instead_of_repository: Callable[[Trainer], None]) -> None:
     """Patch the `Trainer` class so that `push_to_hub` only saves locally, and no Hub repository is created.
 
     `instead_of_repository(trainer)` is called in place of `init_hf_repo`.
@@ -230,7 +253,7 @@ def keep_all_trainers_from_hub(instead_of_repository: Callable[[Any], None]) -> 
     trainer_class.push_to_hub = _only_save
 
 
-def keep_from_hub(trainer: Any) -> None:
+def keep_from_hub(trainer: Trainer) -> None:
     """Permanently turn off one Trainer's uploads. Unlike a process other than zero, it still writes its files.
 
     `push_to_hub` then only saves the model to the output directory, and `_push_from_checkpoint` does nothing.
@@ -240,12 +263,12 @@ def keep_from_hub(trainer: Any) -> None:
     patches.wrap(trainer, "_push_from_checkpoint", lambda *args, **kwargs: None)
 
 
-def _only_save(trainer: Any, *args: Any, **kwargs: Any) -> None:
+def _only_save(trainer: Trainer, *args: object, **kwargs: object) -> None:
     """Replace `push_to_hub`: save the model to the output directory, and upload nothing."""
     save_without_upload(trainer, trainer.args.output_dir)
 
 
-def save_without_upload(trainer: Any, directory: str) -> None:
+def save_without_upload(trainer: Trainer, directory: str) -> None:
     """Call the Trainer's `save_model` in the way that skips the upload to the Hub."""
     trainer.save_model(directory, _internal_call=True)
 
@@ -257,11 +280,11 @@ def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
     and adds up its results.
     """
     trainer = run.trainer
-    total = 0.0
+    total: Tensor | float = 0.0
     if hasattr(trainer, "_tr_loss"):
         return lambda: float(trainer._total_loss_scalar) + float(trainer._tr_loss)
 
-    def training_step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def training_step[**P](method: Callable[P, Tensor], *args: P.args, **kwargs: P.kwargs) -> Tensor:
         """Run the training step, and add its loss to the total."""
         nonlocal total
         loss = method(*args, **kwargs)
@@ -273,12 +296,12 @@ def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
     return lambda: float(total)
 
 
-def _has_old_loop(trainer: Any) -> bool:
+def _has_old_loop(trainer: Trainer) -> bool:
     """Return whether the Trainer lacks `_run_epoch`: its loop is a single method, as before transformers 5.3."""
     return not hasattr(trainer, "_run_epoch")
 
 
-def keep_epoch_length(patches: Patches, trainer: Any, steps: int) -> None:
+def keep_epoch_length(patches: Patches, trainer: Trainer, steps: int) -> None:
     """Let the old loop's epochs last up to `steps` steps, while callbacks and files see the user's `max_steps`.
 
     The user's value is unset. The old loop computes `max_steps * gradient_accumulation_steps` for each epoch, and no
@@ -292,7 +315,7 @@ def keep_epoch_length(patches: Patches, trainer: Any, steps: int) -> None:
             """Return `steps * batches`, ignoring this int's own value."""
             return steps * batches
 
-        def __reduce__(self) -> tuple[Any, ...]:
+        def __reduce__(self) -> tuple[object, ...]:
             """Pickle and copy as a plain int."""
             return int, (int(self),)
 
@@ -300,13 +323,13 @@ def keep_epoch_length(patches: Patches, trainer: Any, steps: int) -> None:
         override_arguments(patches, trainer, max_steps=Unset(trainer.args.max_steps))
 
 
-def begin_epoch(trainer: Any) -> None:
+def begin_epoch(trainer: Trainer) -> None:
     """Send `on_epoch_begin` to all of the Trainer's callbacks, and keep the resulting control."""
     trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
 
 
 def run_epoch_from(
-    trainer: Any, method: Callable[..., None], epoch: int, batch: int, arguments: dict[str, Any]
+    trainer: Trainer, method: Callable[..., None], epoch: int, batch: int, arguments: dict[str, object]
 ) -> None:
     """Call the `method` that `TrainerRun.around_epoch` provides for this `epoch`, starting at this `batch`.
 
@@ -331,12 +354,12 @@ def keep_all_packed_batches(loader: Any) -> None:
         loader.batch_sampler._len_across_ranks = len(loader.dataset)
 
 
-def callbacks_of(trainer: Any, kind: type) -> list[Any]:
+def callbacks_of(trainer: Trainer, kind: type) -> list[TrainerCallback]:
     """Return the Trainer's callbacks that are instances of `kind`, in order."""
     return [callback for callback in trainer.callback_handler.callbacks if isinstance(callback, kind)]
 
 
-def optimizers_of(trainer: Any) -> list[Any]:
+def optimizers_of(trainer: Trainer) -> list[Optimizer]:
     """Return the optimizers that update the weights, including layer-wise ones behind a dummy, such as GaLore's.
 
     They are the values of its optimizer's `optimizer_dict` if it has a non-empty one, and otherwise just
@@ -349,12 +372,12 @@ def optimizers_of(trainer: Any) -> list[Any]:
     return [trainer.optimizer]
 
 
-def has_own_loss_function(model: Any) -> bool:
+def has_own_loss_function(model: nn.Module) -> bool:
     """Return whether the script has assigned the `loss_function` of a model of transformers."""
     return hasattr(model, "_loss_function")
 
 
-def has_own_scheduler(trainer: Any) -> bool:
+def has_own_scheduler(trainer: Trainer) -> bool:
     """Return whether the next training loop will use the Trainer's current scheduler, instead of creating one.
 
     It will if there is one that the Trainer did not create itself. Raises NotSupportedError if transformers does not
@@ -364,7 +387,7 @@ def has_own_scheduler(trainer: Any) -> bool:
     return trainer.lr_scheduler is not None and not trainer._created_lr_scheduler
 
 
-def replace_scheduler(trainer: Any, steps: int) -> None:
+def replace_scheduler(trainer: Trainer, steps: int) -> None:
     """Reset the learning rates, and have the Trainer create a new scheduler for `steps` steps.
 
     Each group's rate goes back to its `initial_lr`, if it has one. The callback handler gets the new scheduler too.
@@ -381,12 +404,14 @@ def replace_scheduler(trainer: Any, steps: int) -> None:
     trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
 
 
-def around_train_loader(patches: Patches, trainer: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
+def around_train_loader(
+    patches: Patches, trainer: Trainer, wrapper: Callable[[Callable[[], DataLoader[object]]], Iterable[object]]
+) -> None:
     """Patch the Trainer to train on the loader that `wrapper(get_train_dataloader)` returns."""
     patches.wrap(trainer, "get_train_dataloader", wrapper)
 
 
-def around_batches_of_step(patches: Patches, trainer: Any, wrapper: Callable[..., Any]) -> None:
+def around_batches_of_step(patches: Patches, trainer: Trainer, wrapper: Callable[..., StepBatches]) -> None:
     """Patch the Trainer so that `wrapper(method, iterator, count, ...)` returns a step's batches and token count."""
     require("transformers", trainer, "get_batch_samples")
     patches.wrap(trainer, "get_batch_samples", wrapper)
@@ -420,22 +445,22 @@ def shuffled_by_trainer(size: int, seed: int, epoch: int) -> Any:
     return np.fromiter(sampler, np.int64)
 
 
-def override_arguments(patches: Patches, trainer: Any, **arguments: Any) -> None:
+def override_arguments(patches: Patches, trainer: Trainer, **arguments: object) -> None:
     """Set these attributes of the Trainer's `args`, until `patches` is closed."""
     for name, value in arguments.items():
         patches.set(trainer.args, name, value)
 
 
-def keep_max_steps_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
+def keep_max_steps_for(patches: Patches, trainer: Trainer, scheduler: LRScheduler) -> None:
     """Let the job change `args.max_steps` until `patches` is closed, while `scheduler.step` sees the user's value.
 
     The scheduler counts one machine's steps, and a lambda may read `args.max_steps` whenever it is called.
     """
     max_steps = trainer.args.max_steps
-    method = type(scheduler).step
+    method: Callable[..., object] = type(scheduler).step
 
     @functools.wraps(method)
-    def step(*args: Any, **kwargs: Any) -> Any:
+    def step(*args: object, **kwargs: object) -> object:
         """Run the scheduler's `step` with the user's `max_steps`."""
         with Patches() as during:
             override_arguments(during, trainer, max_steps=max_steps)
@@ -445,18 +470,18 @@ def keep_max_steps_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
     patches.override(scheduler, step=step)  # An instance attribute would become a part of its `state_dict`.
 
 
-def with_collectives(trainer: Any, collectives: Mapping[str, Callable[..., Any]]) -> Any:
+def with_collectives(trainer: Trainer, collectives: Mapping[str, Callable[..., object]]) -> Trainer:
     """Return a view of the Trainer whose accelerator has these methods. The Trainer itself is not changed."""
     return view_of(trainer, accelerator=view_of(trainer.accelerator, **collectives))
 
 
-def restore_callback(callback: Any, attributes: Mapping[str, Any]) -> None:
+def restore_callback(callback: ExportableState, attributes: Mapping[str, object]) -> None:
     """Set the saved `attributes` on a stateful callback."""
     for name, value in attributes.items():
         setattr(callback, name, value)
 
 
-def restore_trainer_state(trainer: Any, fields: Mapping[str, Any]) -> None:
+def restore_trainer_state(trainer: Trainer, fields: Mapping[str, object]) -> None:
     """Set those of the `fields` that this version of `TrainerState` has.
 
     The Trainer's throughput then counts only the tokens from here on.
@@ -467,7 +492,7 @@ def restore_trainer_state(trainer: Any, fields: Mapping[str, Any]) -> None:
     trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
 
 
-def repeat_default_flow(args: Any, state: Any, control: Any) -> None:
+def repeat_default_flow(args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
     """Decide again, in `control`, whether to log, evaluate, save and stop, after the step or last step has moved.
 
     This calls `on_step_end` of a new `DefaultFlowCallback`, and of no other callback.
@@ -475,19 +500,21 @@ def repeat_default_flow(args: Any, state: Any, control: Any) -> None:
     sys.modules["transformers"].DefaultFlowCallback().on_step_end(args, state, control)
 
 
-def around_event(patches: Patches, trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
+def around_event(patches: Patches, trainer: Trainer, name: str, wrapper: Callable[..., object]) -> None:
     """Turn the callback handler's event `name` into `wrapper(method, *args, **kwargs)`, which returns the control."""
     patches.wrap(trainer.callback_handler, name, wrapper)
 
 
-def call_callbacks(trainer: Any, callbacks: list[Any], event: str, control: Any) -> Any:
+def call_callbacks(
+    trainer: Trainer, callbacks: list[TrainerCallback], event: str, control: TrainerControl
+) -> TrainerControl:
     """Send `event` to only these callbacks, and return the resulting control."""
     with Patches() as patches:
         patches.set(trainer.callback_handler, "callbacks", callbacks)
         return trainer.callback_handler.call_event(event, trainer.args, trainer.state, control)
 
 
-def begin_with_bars_last(trainer: Any, event: Callable[[], Any]) -> Any:
+def begin_with_bars_last(trainer: Trainer, event: Callable[[], TrainerControl]) -> TrainerControl:
     """Run the `on_train_begin` `event` with the progress bars last, and return the control.
 
     The bars are then first drawn with the step and the total that the other callbacks have set.
@@ -514,7 +541,7 @@ def begin_with_bars_last(trainer: Any, event: Callable[[], Any]) -> Any:
     return control
 
 
-def set_progress_bar_total(trainer: Any, steps: int) -> None:
+def set_progress_bar_total(trainer: Trainer, steps: int) -> None:
     """Set the total of the Trainer's training progress bars to `steps`, and move them to the current step."""
     for callback in callbacks_of(trainer, sys.modules["transformers"].ProgressCallback):
         if callback.training_bar is not None:
@@ -525,7 +552,7 @@ def set_progress_bar_total(trainer: Any, steps: int) -> None:
 class TrainerRun(Patches):
     """One call of `train`: the Trainer, the checkpoint that it resumes from, and its patches until `close`."""
 
-    def __init__(self, trainer: Any, train_arguments: Mapping[str, Any]) -> None:
+    def __init__(self, trainer: Trainer, train_arguments: Mapping[str, Any]) -> None:
         """Read the run's checkpoint and output directory from the training loop's `train_arguments`.
 
         Raises NotSupportedError if this version of transformers lacks one of the members, or is too old for FSDP2.
@@ -567,7 +594,7 @@ class TrainerRun(Patches):
     def before_save(self, callback: Callable[[], None]) -> None:
         """Call `callback` on all ranks before the Trainer writes a checkpoint and deletes older ones."""
 
-        def save_checkpoint(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        def save_checkpoint[**P, R](method: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
             """Call the callback, and then the Trainer's `_save_checkpoint`."""
             callback()
             return method(*args, **kwargs)
@@ -597,10 +624,10 @@ class TrainerRun(Patches):
         if uses_fsdp2(self.trainer.accelerator):
             self._extend("_save_checkpoint", save_first_replica)
 
-    def before_log(self, callback: Callable[[dict[str, Any]], None]) -> None:
+    def before_log(self, callback: Callable[[dict[str, float]], None]) -> None:
         """Call `callback` with the values of each log before the loggers get them, so that it can change them."""
 
-        def log(method: Callable[..., Any], logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        def log[R](method: Callable[..., R], logs: dict[str, float], *args: object, **kwargs: object) -> R:
             """Let the callback change `logs` in place, and then pass them to the Trainer's `log`."""
             callback(logs)
             return method(logs, *args, **kwargs)
@@ -614,7 +641,9 @@ class TrainerRun(Patches):
         loggers still get the values.
         """
 
-        def on_log(method: Callable[..., Any], *args: Any, logs: Any = None, **others: Any) -> Any:
+        def on_log[R](
+            method: Callable[..., R], *args: object, logs: dict[str, float] | None = None, **others: object
+        ) -> R:
             """Call the callback's `on_log` without the values whose names have the prefix."""
             shown = logs and {name: value for name, value in logs.items() if not str(name).startswith(prefix)}
             return method(*args, logs=shown, **others)
@@ -631,21 +660,27 @@ class TrainerRun(Patches):
             self._extend("_run_epoch", wrapper)
         return possible
 
-    def around_training_step(self, wrapper: Callable[..., Any]) -> None:
+    def around_training_step(self, wrapper: Callable[..., object]) -> None:
         """Turn the forward and backward pass of each batch into `wrapper(method, *args, **kwargs)`."""
         self._extend("training_step", wrapper)
 
-    def show_default_flow(self, shown: Callable[[], Any]) -> None:
+    def show_default_flow(self, shown: Callable[[], TrainerState]) -> None:
         """Make `DefaultFlowCallback` decide what follows a step from `shown()`, instead of the Trainer's state."""
 
-        def on_step_end(method: Callable[..., Any], args: Any, state: Any, control: Any, **others: Any) -> Any:
+        def on_step_end[R](
+            method: Callable[..., R],
+            args: TrainingArguments,
+            state: TrainerState,
+            control: TrainerControl,
+            **others: object,
+        ) -> R:
             """Call the default flow with `shown()` in place of this run's state."""
             return method(args, shown() if state is self._state else state, control, **others)
 
         for callback in callbacks_of(self.trainer, sys.modules["transformers"].DefaultFlowCallback):
             self.wrap(callback, "on_step_end", on_step_end)
 
-    def around_collective(self, name: str, wrapper: Callable[..., Any]) -> None:
+    def around_collective(self, name: str, wrapper: Callable[..., object]) -> None:
         """Turn calls of a method of the Trainer's accelerator into `wrapper(method, *args, **kwargs)`."""
         self.wrap(self.trainer.accelerator, name, wrapper)
 
@@ -655,7 +690,7 @@ class TrainerRun(Patches):
         Return False if this version of the Trainer does not allow that.
         """
 
-        def track(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        def track[**P](method: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
             """Count the batch's tokens without gathering, pass them to the callback, and restore the total."""
             total_before = self._state.num_input_tokens_seen
 
@@ -670,13 +705,13 @@ class TrainerRun(Patches):
             self._extend("_track_num_input_tokens", track)
         return possible
 
-    def _extend(self, name: str, wrapper: Callable[..., Any]) -> None:
+    def _extend(self, name: str, wrapper: Callable[..., object]) -> None:
         """Wrap a method of the Trainer for this run only, even if an exception ends it without `close`.
 
         The wrapper is bypassed once the Trainer has another `state` object than this run's.
         """
 
-        def during_run(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        def during_run[**P](method: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> object:
             """Call the wrapper while the Trainer still has this run's state, and the plain method after that."""
             return wrapper(method, *args, **kwargs) if self.trainer.state is self._state else method(*args, **kwargs)
 
@@ -689,7 +724,7 @@ class TrlMetrics:
     `present` is False for other trainers.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         """Detect whether `trainer` has TRL's metrics, and record its current token total."""
         self._trainer = trainer
         self.present = hasattr(trainer, "_total_train_tokens") and "train" in getattr(trainer, "_metrics", ())

@@ -12,12 +12,15 @@ Nothing in the tensors shows either, so a class is listed only if its source or 
 from __future__ import annotations
 
 import importlib
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvstore.bindings.frameworks.wrappers import unwrapped
 from kvstore.bindings.huggingface.internals import has_own_loss_function
 from kvstore.errors import ConfigError
 from kvstore.wording import setting
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, Trainer
 
 KNOWN_TRAINERS = (
     # These two gather nothing in a training step.
@@ -120,7 +123,7 @@ def _overridden_methods(subclass: type, base: type) -> set[str]:
     return names
 
 
-def may_split(trainer: Any, has_prompts: bool, asked: bool | None) -> bool | None:
+def may_split(trainer: Trainer, has_prompts: bool, asked: bool | None) -> bool | None:
     """Return the argument `divide_batch` of `share_data` for this Trainer, given the user's setting `asked`.
 
     Without a setting, that is None if the loss is known to be a sum over samples, and otherwise False. `has_prompts`
@@ -142,7 +145,7 @@ def may_split(trainer: Any, has_prompts: bool, asked: bool | None) -> bool | Non
     return None if is_sum and not obstacle else False
 
 
-def _is_known_collator(collator: Any) -> bool:
+def _is_known_collator(collator: object) -> bool:
     """Return whether the collator, a function or an object, is defined in one of `_COLLATOR_LIBRARIES`.
 
     A script's own collator may combine the samples of a batch, as for mixup or for negatives from the same batch.
@@ -151,7 +154,7 @@ def _is_known_collator(collator: Any) -> bool:
     return module.partition(".")[0] in _COLLATOR_LIBRARIES
 
 
-def _has_known_step(trainer: Any) -> bool:
+def _has_known_step(trainer: Trainer) -> bool:
     """Return whether the training step is the library's own, and is configured for a loss on each sample or pair."""
     is_replaced = trainer.compute_loss_func is not None or "compute_loss" in vars(trainer)
     balances_experts = getattr(trainer, "aux_loss_enabled", False)  # That loss depends on the whole batch's routing.
@@ -162,7 +165,7 @@ def _has_known_step(trainer: Any) -> bool:
     return is_known(type(trainer)) and _LOSS_TYPES.issuperset(loss_types) and not (is_replaced or balances_experts)
 
 
-def _has_known_loss(model: Any) -> bool:
+def _has_known_loss(model: PreTrainedModel) -> bool:
     """Return whether the model within any wrappers is a class of `_MODEL_TABLES`, with that class's plain loss."""
     model = unwrapped(model)
     if hasattr(model, "get_base_model"):  # PEFT

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -30,7 +30,7 @@ from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import FixedSettings, Interface, Interval, settings_among
 
 if TYPE_CHECKING:
-    from transformers import Trainer, TrainerControl
+    from transformers import PreTrainedModel, Trainer, TrainerControl, TrainerState, TrainingArguments
 
 
 class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtension], FixedSettings):
@@ -104,7 +104,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         divide_accumulation: bool | None = None,
         divide_batch: bool | None = None,
         gather_within_replica: bool = False,
-        **settings: Any,
+        **settings: object,
     ) -> None:
         """Validate the settings, and patch the `Trainer` class once per process. The job is joined only in `train`."""
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.TRAINER))
@@ -124,7 +124,14 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         """With `share_data`, the job's data and progress in the current or last call of `train`."""
         return None if self._run is None else self._run.loader
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
+    def on_train_begin(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        model: PreTrainedModel = None,
+        **others: object,
+    ) -> None:
         """Join the job, load this replica's state if the Trainer resumes, and patch the Trainer for this run.
 
         In a single process, local steps do not start, and the Trainer is not patched.
@@ -152,17 +159,23 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
             trainer_run.close()  # No extension exists that would undo the patches so far.
             raise
 
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Note that the epoch has had no batch yet, because the Trainer stops itself after an empty epoch."""
         if self._extension is not None:
             self._extension.begin_epoch()
 
-    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_pre_optimizer_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Add the Trainer's current optimizers to `LocalSteps`, since another callback may have replaced them."""
         if self._run is not None:
             self._run.update_optimizers()
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Count the step, also one that the gradient scaler skipped, and run a round if one is due.
 
         A round may wait for the other replicas. If another machine has stopped training, this Trainer is stopped too.
@@ -173,17 +186,23 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
             result = extension.run.handle.step()
             extension.after_step(result, control)
 
-    def on_evaluate(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_evaluate(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Note whether the evaluation has seen the final model, which the Trainer's summary has to describe."""
         if self._extension is not None:
             self._extension.after_evaluation()
 
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Merge the replicas after the last epoch, or if training stops, before the Trainer evaluates or saves."""
         if self._extension is not None:
             self._extension.end_epoch(control)
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: object
+    ) -> None:
         """Make sure that all processes have one model, and undo the callback's changes to the Trainer.
 
         If the job has ended or a peer is gone after the last round, it only logs a warning, and this machine keeps its
@@ -194,7 +213,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
             TRAINING_UNFINISHED.clear()
             self._close()
 
-    def _prepare(self, trainer: Any) -> None:
+    def _prepare(self, trainer: Trainer) -> None:
         """Patch the Trainer's initial broadcast and publishing as the base class does, and choose FSDP2's mesh.
 
         The mesh is for replicas of `replica_size` processes.

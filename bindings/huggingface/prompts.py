@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -18,8 +18,12 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import loader_like
 from kvstore.errors import ConfigError
 from kvstore.wording import setting
 
+if TYPE_CHECKING:
+    from transformers import TrainingArguments
+    from trl.trainer.utils import RepeatSampler
 
-def compares_completions(args: Any) -> bool:
+
+def compares_completions(args: TrainingArguments) -> bool:
     """Return whether the trainer with these arguments ranks a group of completions for each prompt.
 
     It does if `args` has `steps_per_generation`, and `num_generations` is above 1.
@@ -27,7 +31,7 @@ def compares_completions(args: Any) -> bool:
     return hasattr(args, "steps_per_generation") and (getattr(args, "num_generations", None) or 1) > 1
 
 
-def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
+def prompt_loader(loader: DataLoader[object], args: TrainingArguments) -> DataLoader[object] | None:
     """Return a loader of unrepeated prompts, with one batch for each optimizer step, for the job to divide.
 
     Its collate function repeats each prompt for its group of completions. None means that the trainer's own loader is
@@ -42,7 +46,7 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
         _check_stream(loader.dataset, args)
         return None
 
-    sampler: Any = loader.sampler  # It is a class of TRL.
+    sampler: RepeatSampler = loader.sampler
     accumulation = args.gradient_accumulation_steps
     if type(sampler).__name__ != "RepeatSampler":  # A subclass may have an order of its own, such as a curriculum.
         return None
@@ -67,7 +71,7 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
     return plain
 
 
-def _collate_groups(collate: Callable[..., Any], size: int, rows: list[Any]) -> Any:
+def _collate_groups(collate: Callable[[list[object]], object], size: int, rows: list[object]) -> object:
     """Collate a batch in which each row is repeated `size` times in succession.
 
     Each repeat is a deep copy, and `collate` gets the list of all of them.
@@ -76,7 +80,7 @@ def _collate_groups(collate: Callable[..., Any], size: int, rows: list[Any]) -> 
     return collate([deepcopy(row) for row in rows for _ in range(size)])
 
 
-def _check_stream(dataset: Any, args: Any) -> None:
+def _check_stream(dataset: IterableDataset[object], args: TrainingArguments) -> None:
     """Raise ConfigError unless each step reads whole generations from one shard of this streamed dataset.
 
     The gradient accumulation must be a multiple of `steps_per_generation` times `num_iterations`, the Trainer must have

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvstore.bindings.huggingface import internals
 from kvstore.config import ENVIRONMENT
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.launchers.slurm import Slurm
+
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainingArguments
 
 _RUN_IDS = ("WANDB_RUN_ID", "WANDB_NAME")
 """The variables that identify a W&B run. Tools export them from their configuration, the same on all machines."""
@@ -44,14 +47,14 @@ def install() -> None:
         internals.keep_all_trainers_from_hub(_instead_of_repository)
 
 
-def _instead_of_repository(trainer: Any) -> None:
+def _instead_of_repository(trainer: Trainer) -> None:
     """Replace the creation of a Hub repository: record that the Trainer would upload, and turn that off."""
     global _would_publish
     _would_publish = True
     trainer.args.push_to_hub = False  # Scripts read this, and would report an upload.
 
 
-def prepare(trainer: Any) -> None:
+def prepare(trainer: Trainer) -> None:
     """On workers other than 0, turn off the Trainer's uploads, and append '-worker-N' to its run name and W&B IDs.
 
     A second call changes nothing more.
@@ -77,6 +80,6 @@ def own_subdirectory() -> str:
     return f"{'_' if _would_publish else ''}worker-{own_worker()}"
 
 
-def configured_output_dir(args: Any) -> str:
+def configured_output_dir(args: TrainingArguments) -> str:
     """Return `args.output_dir` without `own_subdirectory`, which may belong to another worker at each start."""
     return str(Path(args.output_dir)).removesuffix(f"/{own_subdirectory()}")

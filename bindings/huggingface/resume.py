@@ -9,17 +9,26 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvstore.bindings.frameworks.incomplete import is_truncated
-from kvstore.bindings.huggingface.internals import TrainerRun, begin_epoch, loads_standard_weights, run_epoch_from
+from kvstore.bindings.huggingface.internals import (
+    Checkpoint,
+    TrainerRun,
+    begin_epoch,
+    loads_standard_weights,
+    run_epoch_from,
+)
 from kvstore.bindings.huggingface.publishing import own_worker
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import OUTER, PATTERN, file_of, replicas_in
 from kvstore.checkpoint.versions import versions
 from kvstore.errors import NotSupportedError
 from kvstore.terminal import inform
+
+if TYPE_CHECKING:
+    from transformers import Trainer
 
 _STATE = "trainer_state.json"
 """The file that the Trainer writes last in a checkpoint."""
@@ -33,7 +42,9 @@ _OPTIONAL = ("config.json", "optimizer.pt", "optimizer.bin", "scheduler.pt", "sc
 """The Trainer resumes without these files, but not with a truncated one."""
 
 
-def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[], bool]) -> Any:
+def checkpoint_to_resume(
+    trainer: Trainer, requested: str | Path | bool, job_has_state: Callable[[], bool]
+) -> Checkpoint:
     """Return the checkpoint that the Trainer should resume from, or None if it should load none.
 
     If the latest checkpoint is incomplete, an earlier complete one is chosen. If there is none, the worker takes the
@@ -46,7 +57,7 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
             it is called only if the answer matters.
     """
     checkpoints = _checkpoints_in(Path(trainer.args.output_dir))
-    directory = next(iter(checkpoints), None) if requested is True else Path(requested)
+    directory = next(iter(checkpoints), None) if isinstance(requested, bool) else Path(requested)
 
     if directory is None or not directory.exists():
         # Only the first machine needs the checkpoint. If it has none, the Trainer's own error is the right one.
@@ -95,7 +106,7 @@ def step_of(checkpoint: Path) -> int:
     return int(step) if step.isdecimal() else -1
 
 
-def _find_flaw(trainer: Any, directory: Path) -> str | None:
+def _find_flaw(trainer: Trainer, directory: Path) -> str | None:
     """Return why the checkpoint cannot be loaded, or None. Files that are not read on resuming do not count.
 
     The flaws are a missing or truncated trainer_state.json, a truncated file of weights or other state, no weights
@@ -159,13 +170,13 @@ class _ResumedEpochRunner:
     It keeps its own epoch count, in place of the one in the Trainer's loop.
     """
 
-    def __init__(self, trainer: Any, step: int) -> None:
+    def __init__(self, trainer: Trainer, step: int) -> None:
         """Keep the Trainer and the number of steps to skip, and start the epoch count at 0."""
         self._trainer = trainer
         self._steps_to_skip = step
         self._epoch = 0
 
-    def run(self, method: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
+    def run(self, method: Callable[..., None], *, epoch: int, **arguments: object) -> None:
         """Run the next epoch with the Trainer's `method`, and any remaining epochs if `epoch` is its loop's last."""
         trainer = self._trainer
         epochs = self._trainer.state.num_train_epochs
@@ -199,7 +210,7 @@ class _ResumedEpochRunner:
         run_epoch_from(self._trainer, method, self._epoch, steps * args.gradient_accumulation_steps, arguments)
         self._epoch += 1
 
-    def _rest_of_stream(self, loader: Any, steps: int) -> Iterator[Any]:
+    def _rest_of_stream(self, loader: Iterable[object], steps: int) -> Iterator[object]:
         """Yield the rest of an epoch of `loader`, after skipping the batches of `steps` optimizer steps.
 
         The skipping may take several passes, each of which advances the epoch count. The Trainer's own skipping would

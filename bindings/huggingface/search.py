@@ -15,8 +15,8 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -27,6 +27,14 @@ from kvstore.config import read_config
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
 from kvstore.local_steps.resume.run_order import has_trained
 from kvstore.store import KVStore
+
+if TYPE_CHECKING:
+    from optuna import Study, Trial
+    from optuna.distributions import BaseDistribution
+    from optuna.samplers import BaseSampler
+    from optuna.trial import FrozenTrial, TrialState
+    from transformers import Trainer
+    from transformers.trainer_utils import BestRun, TrainOutput
 
 _OTHER_WAYS = 'Use backend="optuna", or launch each trial as a job of its own'
 
@@ -41,7 +49,7 @@ def refuse_ray_tune() -> None:
         raise ConfigError(f"with Ray Tune, each worker of the job would choose its own trials. {_OTHER_WAYS}")
 
 
-def run_sweep(run: Callable[[], Any], trainer: Any, store: KVStore | None) -> Any:
+def run_sweep(run: Callable[[], BestRun], trainer: Trainer, store: KVStore | None) -> BestRun:
     """Run a W&B sweep as `run()`, and return its result. A trial trains only if all workers of `store` have the same.
 
     A grid sweep, for example, can give all workers the same trial.
@@ -54,7 +62,7 @@ def run_sweep(run: Callable[[], Any], trainer: Any, store: KVStore | None) -> An
     """
     errors: list[KVStoreError] = []
 
-    def train(method: Callable[..., Any], *args: Any, trial: Mapping[str, Any], **kwargs: Any) -> Any:
+    def train[R](method: Callable[..., R], *args: object, trial: Mapping[str, object], **kwargs: object) -> R:
         """Compare the workers' trial parameters, run the trial, and return its result. Keep an error of gradkv."""
         if errors:
             raise errors[0].fresh()
@@ -86,7 +94,7 @@ class OptunaSearch:
     def __init__(
         self,
         patches: Patches,
-        trainer: Any,
+        trainer: Trainer,
         store: KVStore | None,
         everyone: JobChannel | None,
         options: dict[str, Any],
@@ -127,7 +135,7 @@ class OptunaSearch:
         if (timeout := options.pop("timeout", None)) is not None:
             self._deadline = time.monotonic() + timeout
 
-    def first_workers_best(self, best: Any) -> Any:
+    def first_workers_best(self, best: BestRun | list[BestRun]) -> BestRun | list[BestRun]:
         """Return the first worker's `BestRun`, or its list of them, given this worker's own `best`.
 
         This is a collective, and without a store it returns `best` itself. If the results differ, only the id,
@@ -148,7 +156,7 @@ class OptunaSearch:
         first_runs = [type(runs[0])(*fields) for fields in json.loads(first_json)]
         return first_runs if isinstance(best, list) else first_runs[0]
 
-    def _from_first_worker(self, value: Any, topic: str) -> Any:
+    def _from_first_worker(self, value: object, topic: str) -> Any:
         """Return the first worker's `value`. All workers must call this, and never while one of them trains.
 
         It is a blocking all-gather of JSON text. Without a store, `value` is returned unchanged.
@@ -158,7 +166,9 @@ class OptunaSearch:
         texts = self._store.group.all_gather(json.dumps(value), topic, str)  # Unlike msgspec, json keeps NaN.
         return json.loads(texts[texts.root])
 
-    def _run_trial(self, train: Callable[..., Any], *args: Any, trial: Any, **kwargs: Any) -> Any:
+    def _run_trial(
+        self, train: Callable[..., TrainOutput], *args: object, trial: Trial, **kwargs: object
+    ) -> TrainOutput | None:
         """Train one trial, and then adopt the first worker's objective and its decision on pruning.
 
         A trial whose weights diverge gets the objective NaN, for which Optuna marks it as failed. Raises
@@ -192,7 +202,7 @@ class OptunaSearch:
             raise self._optuna.TrialPruned
         return output
 
-    def _agree_on_stop(self, study: Any) -> None:
+    def _agree_on_stop(self, study: Study) -> None:
         """After a trial, stop the search if and only if the first worker does: by its sampler, script or clock.
 
         This is a collective, unless an exception is ending the search on this worker.
@@ -227,7 +237,7 @@ class OptunaSearch:
             internals.stop_training(self._trainer)
 
 
-def _check_search(store: KVStore, options: Mapping[str, Any]) -> None:
+def _check_search(store: KVStore, options: Mapping[str, object]) -> None:
     """Raise ConfigError if taking the first worker's answers cannot keep this Optuna search correct.
 
     That is the case for a worker that joins late, for a job that resumes without a sampler of the script's, and for
@@ -258,7 +268,7 @@ class _SharedSampler:
     """
 
     def __init__(
-        self, sampler: Any, first_workers: Callable[[Any, str], Any], agree_on_stop: Callable[[Any], None]
+        self, sampler: BaseSampler, first_workers: Callable[[object, str], Any], agree_on_stop: Callable[[Study], None]
     ) -> None:
         """Wrap `sampler`. The other arguments are collectives.
 
@@ -267,18 +277,18 @@ class _SharedSampler:
         self._sampler = sampler
         self._first_workers = first_workers
         self._agree_on_stop = agree_on_stop
-        self._joint_space: Mapping[str, Any] = {}
-        self._joint_values: Mapping[str, Any] = {}
+        self._joint_space: Mapping[str, BaseDistribution] = {}
+        self._joint_values: Mapping[str, object] = {}
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         """Delegate all other attributes to the wrapped sampler."""
         return getattr(self._sampler, name)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         """Pickle or copy as the plain sampler, so that a saved study does not contain this wrapper."""
         return copy.copy, (self._sampler,)
 
-    def before_trial(self, study: Any, trial: Any) -> None:
+    def before_trial(self, study: Study, trial: FrozenTrial) -> None:
         """Give the trial the parameters that were enqueued in the first worker's storage. This is a collective.
 
         Optuna does not ask the sampler for those.
@@ -287,16 +297,18 @@ class _SharedSampler:
         if enqueued := self._first_workers(internals.enqueued_parameters(trial), "the enqueued parameters"):
             internals.enqueue_parameters(trial, enqueued)
 
-    def after_trial(self, study: Any, trial: Any, state: Any, values: Any) -> None:
+    def after_trial(self, study: Study, trial: FrozenTrial, state: TrialState, values: Sequence[float] | None) -> None:
         """Let the wrapped sampler stop the search, as at the end of a grid, and then follow the first worker's."""
         self._sampler.after_trial(study, trial, state, values)
         self._agree_on_stop(study)
 
-    def infer_relative_search_space(self, study: Any, trial: Any) -> dict[str, Any]:
+    def infer_relative_search_space(self, study: Study, trial: FrozenTrial) -> dict[str, object]:
         """Return an empty space, so that Optuna asks for every parameter through `sample_independent`."""
         return {}
 
-    def sample_relative(self, study: Any, trial: Any, search_space: Mapping[str, Any]) -> dict[str, Any]:
+    def sample_relative(
+        self, study: Study, trial: FrozenTrial, search_space: Mapping[str, BaseDistribution]
+    ) -> dict[str, object]:
         """Store the wrapped sampler's joint proposal for `sample_independent`, and return no parameters.
 
         Optuna calls this once in each trial, before the first `sample_independent`.
@@ -305,7 +317,7 @@ class _SharedSampler:
         self._joint_values = self._sampler.sample_relative(study, trial, self._joint_space)
         return {}
 
-    def sample_independent(self, study: Any, trial: Any, name: str, distribution: Any) -> Any:
+    def sample_independent(self, study: Study, trial: FrozenTrial, name: str, distribution: BaseDistribution) -> object:
         """Propose a value for one parameter, and return the first worker's proposal. This is a collective."""
         if name in self._joint_values and self._joint_space.get(name) == distribution:
             proposal = self._joint_values[name]

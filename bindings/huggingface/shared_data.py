@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sized
 from functools import lru_cache, partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
@@ -28,6 +28,9 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, 
 from kvstore.errors import ConfigError
 from kvstore.wording import remedy, setting
 
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+
 _OVERLAPPING_EPOCHS = 3
 """The number of epochs whose sample orders are cached."""
 
@@ -40,7 +43,7 @@ class SharedData:
 
     loader: SharedLoader
 
-    def __init__(self, trainer: Any, of_run: Patches, divides: bool | None) -> None:
+    def __init__(self, trainer: Trainer, of_run: Patches, divides: bool | None) -> None:
         """Patch the Trainer to use this object as its loader. Call this before the training loop.
 
         Args:
@@ -81,7 +84,7 @@ class SharedData:
         internals.override_arguments(self._patches, trainer, ignore_data_skip=True)
         internals.replace_log_lines(self._patches, self._log_lines)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         """Iterate over the shared loader's batches. A batch of prompts is repeated for each accumulation step."""
         repeats = self._trainer.args.gradient_accumulation_steps if self._has_prompts else 1
         return (batch for batch in self.loader.batches() for _ in range(repeats))
@@ -172,7 +175,14 @@ class SharedData:
         self._completed_epochs = math.floor(self.loader.epoch)
         self.update(trainer.control)
 
-    def end_step(self, event: Callable[..., Any], args: Any, state: Any, control: Any, **others: Any) -> Any:
+    def end_step[R](
+        self,
+        event: Callable[..., R],
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **others: object,
+    ) -> R:
         """Correct `state.epoch`, and then run the callbacks' `on_step_end`.
 
         The Trainer has just derived the epoch from a length that this loader lacks.
@@ -180,7 +190,7 @@ class SharedData:
         state.epoch = self.loader.epoch_at(state.global_step)
         return event(args, state, control, **others)
 
-    def update(self, control: Any) -> None:
+    def update(self, control: TrainerControl) -> None:
         """Copy the job's epoch and total steps into the Trainer's state, and end the Trainer's epoch with the job's.
 
         It also resizes the progress bar. An epoch is ended by setting `control.should_epoch_stop`.
@@ -199,7 +209,7 @@ class SharedData:
             self._completed_epochs = math.floor(state.epoch)
             control.should_epoch_stop = True
 
-    def correct_summary(self, logs: dict[str, Any]) -> None:
+    def correct_summary(self, logs: dict[str, float]) -> None:
         """Recompute `train_samples_per_second` in the final logs, if the job has changed the steps' number or size.
 
         The Trainer derives its number of samples from whole steps, and from the `max_steps` that it was given in place
@@ -229,7 +239,7 @@ class SharedData:
             lines["Num examples"] = f"{len(dataset):,}"
         return lines
 
-    def _replace_loader(self, get_train_dataloader: Callable[[], Any]) -> SharedData:
+    def _replace_loader(self, get_train_dataloader: Callable[[], DataLoader[object]]) -> SharedData:
         """Build and keep the Trainer's own unprepared loader, and return this object in its place.
 
         A run of epochs also gets a temporary `max_steps`.
@@ -251,7 +261,7 @@ class SharedData:
         return self
 
 
-def _with_its_batches(loader: Any, trainer: Any) -> Any:
+def _with_its_batches(loader: DataLoader[object], trainer: Trainer) -> DataLoader[object]:
     """Return the loader, with an explicit batch sampler if it reads in sequence, so that its order is kept.
 
     `share_data` shuffles a loader without a sampler, but a Trainer has a fixed order only where it needs one.
@@ -267,7 +277,7 @@ def _with_its_batches(loader: Any, trainer: Any) -> Any:
     return loader
 
 
-def _check_own_scheduler(trainer: Any) -> None:
+def _check_own_scheduler(trainer: Trainer) -> None:
     """Raise ConfigError if the script has passed a step-based scheduler, which cannot end with the job's epochs."""
     if internals.has_own_scheduler(trainer) and is_schedule(trainer.lr_scheduler):
         raise ConfigError(
@@ -279,7 +289,7 @@ def _check_own_scheduler(trainer: Any) -> None:
         )
 
 
-def _is_layer_wise(trainer: Any) -> bool:
+def _is_layer_wise(trainer: Trainer) -> bool:
     """Return whether the Trainer uses a layer-wise optimizer, which consists of several optimizers.
 
     That is so if `args.optim` ends in "layerwise", or if the Trainer's optimizer wraps other ones.
@@ -287,7 +297,7 @@ def _is_layer_wise(trainer: Any) -> bool:
     return bool(internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"))
 
 
-def _check_single_scheduler(trainer: Any) -> None:
+def _check_single_scheduler(trainer: Trainer) -> None:
     """Raise ConfigError for a layer-wise optimizer, whose schedule cannot follow the job."""
     if _is_layer_wise(trainer):
         raise ConfigError(
@@ -302,7 +312,7 @@ class JobAccumulation:
     `gradient_accumulation_steps` is the job's number within a step, and the script's from `on_step_end` on.
     """
 
-    def __init__(self, patches: Patches, trainer: Any, batches: Callable[[], int]) -> None:
+    def __init__(self, patches: Patches, trainer: Trainer, batches: Callable[[], int]) -> None:
         """Wrap the Trainer's fetching of a step's batches, `on_step_end` and `on_epoch_end`, until `patches` closes."""
         self._trainer = trainer
         self._batches = batches
@@ -313,7 +323,9 @@ class JobAccumulation:
         around_event(patches, trainer, "on_step_end", self._end_step)
         around_event(patches, trainer, "on_epoch_end", self._end_epoch)
 
-    def _begin_step(self, method: Callable[..., Any], epoch_iterator: Any, _: int, *args: Any, **kwargs: Any) -> Any:
+    def _begin_step[R](
+        self, method: Callable[..., R], epoch_iterator: object, _: int, *args: object, **kwargs: object
+    ) -> R:
         """Fetch the job's number of batches for a step, in place of the number that the Trainer asks for.
 
         It also sets `gradient_accumulation_steps` to that number until the step ends.
@@ -327,19 +339,19 @@ class JobAccumulation:
         self._batches_in_epoch += batches
         return method(epoch_iterator, batches, *args, **kwargs)
 
-    def _end_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _end_step[**P, R](self, event: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Restore the script's accumulation, and run the `on_step_end` event."""
         self._within_step.close()
         return event(*args, **kwargs)
 
-    def _end_epoch(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _end_epoch[**P, R](self, event: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Restore the script's accumulation, reset the epoch's batch count, and run the `on_epoch_end` event."""
         self._within_step.close()
         self._batches_in_epoch = 0
         return event(*args, **kwargs)
 
 
-def _may_divide(trainer: Any, loader: Any, asked: bool | None) -> bool | None:
+def _may_divide(trainer: Trainer, loader: object, asked: bool | None) -> bool | None:
     """Return the user's `divide_accumulation`, `asked`, or False if this Trainer's loader rules it out.
 
     It does if its batch size exceeds the Trainer's `train_batch_size`.

@@ -17,7 +17,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable, Container
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.huggingface.internals import (
@@ -35,7 +35,7 @@ from kvstore.terminal import inform
 from kvstore.wording import setting
 
 if TYPE_CHECKING:
-    from transformers import TrainerCallback, TrainerControl
+    from transformers import TrainerCallback, TrainerControl, TrainerState
 
 _INNER_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
 _MAY_SKIP_STEPS = (
@@ -103,7 +103,7 @@ class StepFlow:
         self._own_step = self._trainer_run.trainer.state.global_step + 1
         self._skipped.before_training(until=self._handle.next_step - 1)
 
-    def after_step(self, result: StepResult, control: Any) -> None:
+    def after_step(self, result: StepResult, control: TrainerControl) -> None:
         """Move the Trainer to the job's step, and update `control` with any log, evaluation, save or stop that is due.
 
         The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step.
@@ -133,7 +133,7 @@ class StepFlow:
         if due or (state.global_step, state.max_steps) != expected:
             repeat_default_flow(args, self._state_with(due), control)
 
-    def _state_before_round(self) -> Any:
+    def _state_before_round(self) -> TrainerState:
         """Return a copy of the Trainer's state for the default flow, at the step that it would reach without skipping.
 
         A straggler may be about to reach the last step, only to learn there that the job ends later.
@@ -142,7 +142,7 @@ class StepFlow:
         state.global_step = self._own_step
         return state
 
-    def _state_with(self, due: Container[str] = ()) -> Any:
+    def _state_with(self, due: Container[str] = ()) -> TrainerState:
         """Return a copy of the Trainer's state in which, of the fractional intervals, only those in `due` end now.
 
         The copy is shallow. Those intervals are set to 1, and the other counted ones to `sys.maxsize`.
@@ -213,7 +213,7 @@ class SkippedSteps:
             self._count_step()
             self._call(earlier, "on_step_end")
 
-    def pass_on_requests(self, control: Any) -> None:
+    def pass_on_requests(self, control: TrainerControl) -> None:
         """Add the callbacks' requests from skipped steps, such as to save or stop, to `control`, and clear them.
 
         The Trainer acts on them at the end of the step that is trained.
@@ -223,7 +223,7 @@ class SkippedSteps:
         if requested is not None:
             vars(control).update({request: True for request, is_set in vars(requested).items() if is_set})
 
-    def _callbacks(self) -> tuple[list[Any], list[Any]]:
+    def _callbacks(self) -> tuple[list[TrainerCallback], list[TrainerCallback]]:
         """Return the callbacks that get skipped steps, as two lists: those before gradkv's, and those after it.
 
         These are all but gradkv's own, `DefaultFlowCallback`, and those that handle an event within a step. If gradkv's
@@ -256,7 +256,7 @@ class SkippedSteps:
                 return f"{kind.__name__} handles {event}, which a skipped step lacks"
         return None
 
-    def _call(self, callbacks: list[Any], event: str) -> None:
+    def _call(self, callbacks: list[TrainerCallback], event: str) -> None:
         """Send `event` to these callbacks, and collect their requests in `_control`."""
         control = self._control or sys.modules["transformers"].TrainerControl()
         self._control = call_callbacks(self._trainer_run.trainer, callbacks, event, control)
@@ -273,7 +273,7 @@ def _remedy() -> str:
     return f"If it does nothing that depends on the step count, use {setting('balance', True)}"
 
 
-def _inner_event(callback: Any) -> str | None:
+def _inner_event(callback: TrainerCallback) -> str | None:
     """Return an event within a step for which the callback overrides `TrainerCallback`'s method, or None."""
     for event in _INNER_EVENTS:
         default = getattr(sys.modules["transformers"].TrainerCallback, event)

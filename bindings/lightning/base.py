@@ -96,7 +96,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         self._cycle: Cycle = cycle  # Pickled callbacks have it under this name.
         self._reset()
 
-    def _trains_alone(self, trainer: Any) -> bool:
+    def _trains_alone(self, trainer: Trainer) -> bool:
         """Return whether the Trainer's `world_size` is 1, so that this process has no others to train with."""
         return bool(trainer.world_size == 1)
 
@@ -120,7 +120,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         self.__dict__.update(state)
         self._reset()
 
-    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Replace DDP's initial broadcast. Before `fit`, also reset the callback and check the Trainer.
 
         Raises:
@@ -168,18 +168,18 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         if internals.has_comm_hook(trainer):
             raise ConfigError(f"{name} cannot be combined with DDPStrategy(ddp_comm_hook=...): remove one of them")
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: object, batch_idx: int) -> None:
         """Apply any newly loaded checkpoint. A `LearningRateFinder` may restore one in the middle of a run."""
         if self._extension is not None:
             self._extension.begin_batch(trainer, self._loaded)
             self._loaded = None
 
-    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Log the metrics once more, if anything was sent since the last log."""
         if self._extension is not None:
             self._extension.log(trainer, only_if_sent=True)
 
-    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         """Record a KeyboardInterrupt as the uncaught exception, although Lightning catches it. Ignore others.
 
         Nothing is raised. A store then reports this worker as failed at exit, instead of waiting for its servers.
@@ -187,7 +187,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
         if isinstance(exception, KeyboardInterrupt):
             count_as_uncaught(exception)
 
-    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Add the run's state to `checkpoint`. A loaded entry that is not applied yet is saved unchanged.
 
         The entry goes to `checkpoint["callbacks"]`. Nothing is added if the callback has no run with this module.
@@ -199,7 +199,7 @@ class CommunicationCallback[Cycle: (Compressor, LocalTraining), Extension: Train
             state = self._extension.communicator.save_dict(collective=internals.saves_on_all_ranks(trainer))
             checkpoint["callbacks"][self.state_key] = {"version": VERSION, "state": state}
 
-    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Take this callback's entry out of `checkpoint`, and keep it until the run applies it.
 
         Outside `fit`, the entry and the last run are forgotten. A checkpoint after step 0 that has no entry counts as
@@ -224,7 +224,7 @@ def spec_of(trainer: Trainer) -> TrainingRunSpec:
     return TrainingRunSpec(strategy.model, strategy.root_device, USE_DDP, ddp_around(strategy.model))
 
 
-def _own_tensors(trainer: Any, module: nn.Module) -> set[int]:
+def _own_tensors(trainer: Trainer, module: nn.Module) -> set[int]:
     """Return the `id` of each tensor of `module` that the Trainer's current callback keeps out of broadcasts."""
     callbacks = [callback for callback in trainer.callbacks if isinstance(callback, CommunicationCallback)]
     return {tensor_id for callback in callbacks for tensor_id in callback._own_tensors(module)}

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from torch import nn
+from torch.utils.data import DataLoader
 
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.data_default import explain_default
@@ -20,7 +21,11 @@ from kvstore.bindings.torch.ddp.job.job import find_job, has_other_workers, job_
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 
-_SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.trainer.states import RunningStage
+
+_SHARDING_TRAINERS: WeakSet[Trainer] = WeakSet()
 """The Trainers whose loaders come from `_loader_of_job`."""
 
 
@@ -70,7 +75,7 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
 
     def __init__(
         self,
-        compression_params: Mapping[str, Any] | str = AUTO,
+        compression_params: Mapping[str, object] | str = AUTO,
         *,
         exempt: Sequence[str] | str = (),
         share_data: bool | None = None,
@@ -95,7 +100,7 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
         """Return the state for a copy, which has the settings but no parameters."""
         return super().__getstate__() | {"_frozen": []}
 
-    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Check the Trainer. Under `gradkv launch`, have its train loader sharded over the job, unless that is off."""
         super().setup(trainer, pl_module, stage)
         may_shard = stage == "fit" and self._share_data is not False
@@ -110,7 +115,7 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
         saved = None if self._loaded is None else self._loaded["state"]
         return job_to_average_over() is not None and not self._cycle.was_saved_unshared(saved)
 
-    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Record the parameters that DDP leaves out, and refuse a `BackboneFinetuning` that would unfreeze them."""
         if trainer.world_size == 1:
             return
@@ -121,11 +126,11 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
             if is_finetuning and not 0 <= trainer.max_epochs <= callback.unfreeze_backbone_at_epoch:
                 raise _unfrozen_error("the backbone of BackboneFinetuning")
 
-    def _trains_alone(self, trainer: Any) -> bool:
+    def _trains_alone(self, trainer: Trainer) -> bool:
         """Return whether the Trainer has one process, and `gradkv launch` has no other workers."""
         return super()._trains_alone(trainer) and not has_other_workers()
 
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Register the hook, and load its state if Lightning has read a checkpoint. In a single process, only warn.
 
         Under `gradkv launch`, it also checks that all machines will take the same steps.
@@ -144,7 +149,7 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
             self._loaded = None
         self._extension = TrainerExtension(trainer, pl_module, self._cycle)
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: object, batch_idx: int) -> None:
         """Refuse a newly unfrozen parameter. On a machine without DDP, first give all machines the same weights."""
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
         for name, tensor in self._frozen:
@@ -154,12 +159,14 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
         if self._stands_in_for_ddp:
             self._cycle.before_forward()
 
-    def on_after_backward(self, trainer: Any, pl_module: Any) -> None:
+    def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """On a machine without DDP, average the gradients over the job after a step's last backward pass."""
         if self._stands_in_for_ddp and not internals.is_accumulating(trainer):
             self._cycle.after_backward()
 
-    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: object, batch: object, batch_idx: int
+    ) -> None:
         """Log the metrics if the batch has ended with an optimizer step, and Lightning logs now."""
         if self._extension is not None:
             self._extension.end_batch(trainer, self._extension.has_stepped(trainer))
@@ -170,7 +177,9 @@ class CompressionCallback(CommunicationCallback[Compressor, TrainerExtension]):
         return self._extension is not None and self._cycle.needs_after_backward
 
 
-def _loader_of_job(trainer: Any, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
+def _loader_of_job(
+    trainer: Trainer, prepare: Callable[..., object], loader: DataLoader[object], shuffle: bool, mode: RunningStage
+) -> object:
     """Return `loader` as Lightning's `prepare` returns it, or sharded over the job.
 
     It is sharded only for training under `gradkv launch`, and only if a `CompressionCallback` shards the data.

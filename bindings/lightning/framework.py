@@ -118,7 +118,7 @@ class LightningFramework(Framework):
         """Return the objects that differ between replicas: the optimizers, `ReduceLROnPlateau` and the scaler."""
         return _stateful_objects(self._trainer, per_replica=True)
 
-    def save_state(self, run: LocalRun) -> dict[str, Any]:
+    def save_state(self, run: LocalRun) -> dict[str, object]:
         """Return Lightning's checkpoint without gradkv's callback, whose state a periodic checkpoint has already."""
         return internals.without_callback(self._callback, save_state, self._trainer)
 
@@ -145,7 +145,7 @@ class LightningFramework(Framework):
             run.handle.adopt_schedules(positions)
 
 
-def _stateful_objects(trainer: Any, per_replica: bool = False) -> list[object]:
+def _stateful_objects(trainer: Trainer, per_replica: bool = False) -> list[object]:
     """Return the Trainer's optimizers, learning-rate schedulers and gradient scaler.
 
     With `per_replica`, only the `ReduceLROnPlateau` schedulers are included, so that the result has just the objects
@@ -158,7 +158,7 @@ def _stateful_objects(trainer: Any, per_replica: bool = False) -> list[object]:
     return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]
 
 
-def _last_step_of(trainer: Any) -> int | None:
+def _last_step_of(trainer: Trainer) -> int | None:
     """Return the step of the job at which `max_steps` or `max_epochs` stops this Trainer, or None if unknown.
 
     It is the earlier of `max_steps`, divided by the optimizer steps of a batch and rounded up, and `max_epochs` times
@@ -172,7 +172,7 @@ def _last_step_of(trainer: Any) -> int | None:
     return min(limits, default=None)
 
 
-def _check_same_end(trainer: Any, run: LocalRun) -> None:
+def _check_same_end(trainer: Trainer, run: LocalRun) -> None:
     """Raise ConfigError unless all replicas, each of which counts its own epochs, have the same last step.
 
     This is a collective, which compares `_last_step_of`.

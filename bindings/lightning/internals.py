@@ -36,10 +36,13 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
+
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from kvstore.bindings.frameworks.incomplete import is_truncated
 from kvstore.bindings.frameworks.patches import Patches, fall_back_to_broadcast, first_missing, require, require_version
@@ -47,6 +50,11 @@ from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.ddp.wrapping import synchronize, synchronize_unwrapped, without_broadcast
 from kvstore.torch_internals import warn_of_missing
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.trainer.states import RunningStage
 
 _SLURM_HANDLER = "_slurm_sigusr_handler_fn"
 _OF_DDP = ("_ddp_comm_hook", "_layer_sync")
@@ -67,13 +75,13 @@ _OF_TRAINER = (
 )
 """The private members that `check` requires of the Trainer."""
 
-_in_slurm_handler: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+_in_slurm_handler: WeakKeyDictionary[Trainer, bool] = WeakKeyDictionary()
 """For each Trainer that `watch_slurm_signal` has patched: whether its handler is running."""
-_WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
+_WITHOUT_BROADCAST: WeakSet[object] = WeakSet()
 """The strategies that `replace_initial_broadcast` has patched."""
 
 
-def check(trainer: Any) -> None:
+def check(trainer: Trainer) -> None:
     """Raise NotSupportedError if this version of Lightning lacks a private member that the callbacks need."""
     package = _package(trainer)
     require(package, trainer, *_OF_TRAINER)
@@ -81,27 +89,27 @@ def check(trainer: Any) -> None:
         require(package, trainer, *(f"strategy.{member}" for member in _OF_DDP))
 
 
-def check_version(trainer: Any, oldest: str, use: str) -> None:
+def check_version(trainer: Trainer, oldest: str, use: str) -> None:
     """Raise NotSupportedError, naming the feature `use`, if the Trainer's Lightning is older than `oldest`."""
     require_version(_package(trainer), oldest, use)
 
 
-def _package(trainer: Any) -> str:
+def _package(trainer: Trainer) -> str:
     """Return the name of the package that the Trainer comes from: "lightning" or "pytorch_lightning"."""
     return type(trainer.fit_loop).__module__.partition(".")[0]
 
 
-def _is_ddp(trainer: Any) -> bool:
+def _is_ddp(trainer: Trainer) -> bool:
     """Return whether the Trainer's strategy is a `DDPStrategy`, or a subclass, of either Lightning package."""
     return is_instance(trainer.strategy, "DDPStrategy")
 
 
-def has_comm_hook(trainer: Any) -> bool:
+def has_comm_hook(trainer: Trainer) -> bool:
     """Return whether the Trainer has a DDP strategy that was given a `ddp_comm_hook`."""
     return _is_ddp(trainer) and trainer.strategy._ddp_comm_hook is not None
 
 
-def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collection[int]]) -> None:
+def replace_initial_broadcast(trainer: Trainer, own_tensors: Callable[[nn.Module], Collection[int]]) -> None:
     """Have `fit` and evaluations send only the weights that differ, for as long as the Trainer's strategy lives.
 
     This wraps the strategy's `configure_ddp` and `setup`. If Lightning lacks a needed private member,
@@ -131,11 +139,11 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
         for ddp in ddp_around(strategy.model):
             synchronize(ddp, options, own_tensors(ddp.module))
 
-    def before_evaluation(module: Any) -> None:
+    def before_evaluation(module: nn.Module) -> None:
         """Give all ranks rank 0's weights, in place of Lightning's `_sync_module_states`."""
         synchronize_unwrapped(module, strategy.root_device, own_tensors(module))
 
-    def setup(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def setup[**P](method: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Run the strategy's `setup` with `_sync_module_states` replaced by `before_evaluation`."""
         with Patches() as patches:
             patches.set(ddp_module, "_sync_module_states", before_evaluation)
@@ -146,7 +154,7 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
     Patches().wrap(strategy, "setup", setup)
 
 
-def is_accumulating(trainer: Any) -> bool:
+def is_accumulating(trainer: Trainer) -> bool:
     """Return whether this batch only accumulates gradients, so that DDP would not synchronize them.
 
     It is always False in manual optimization. Raise NotSupportedError if Lightning lacks the private method that this
@@ -156,7 +164,7 @@ def is_accumulating(trainer: Any) -> bool:
     return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
 
 
-def wrap_loader_preparation(trainer: Any, wrapper: Callable[..., Any]) -> None:
+def wrap_loader_preparation(trainer: Trainer, wrapper: Callable[..., object]) -> None:
     """Have `wrapper(prepare, loader, shuffle, mode)` prepare the Trainer's loaders, for as long as it lives.
 
     `prepare` is Lightning's own method, which adds the distributed sampler.
@@ -165,22 +173,22 @@ def wrap_loader_preparation(trainer: Any, wrapper: Callable[..., Any]) -> None:
     Patches().wrap(trainer._data_connector, "_prepare_dataloader", wrapper)
 
 
-def syncs_batchnorm(trainer: Any) -> bool:
+def syncs_batchnorm(trainer: Trainer) -> bool:
     """Return whether the Trainer has a DDP strategy and `sync_batchnorm`."""
     return _is_ddp(trainer) and trainer.strategy._layer_sync is not None
 
 
-def logs_now(trainer: Any) -> bool:
+def logs_now(trainer: Trainer) -> bool:
     """Return whether Lightning writes to its loggers in the current step."""
     return bool(trainer._logger_connector.should_update_logs)
 
 
-def logging_step(trainer: Any) -> int:
+def logging_step(trainer: Trainer) -> int:
     """Return the step under which `self.log` records values, which may differ from `global_step`."""
     return int(trainer.fit_loop.epoch_loop._batches_that_stepped)
 
 
-def watch_slurm_signal(trainer: Any) -> None:
+def watch_slurm_signal(trainer: Trainer) -> None:
     """Record when the handler of Slurm's requeue signal runs, for as long as the Trainer lives.
 
     This wraps that handler, once for each Trainer. `saves_on_all_ranks` reads the record.
@@ -188,7 +196,7 @@ def watch_slurm_signal(trainer: Any) -> None:
     Call it in `setup`, which is before Lightning registers its handlers.
     """
 
-    def handler(method: Callable[..., None], *args: Any) -> None:
+    def handler(method: Callable[..., None], *args: object) -> None:
         """Run Lightning's signal handler, and mark it as running meanwhile."""
         was_running = _in_slurm_handler[trainer]  # A second signal may interrupt the handler.
         _in_slurm_handler[trainer] = True
@@ -202,7 +210,7 @@ def watch_slurm_signal(trainer: Any) -> None:
         Patches().wrap(trainer._signal_connector, _SLURM_HANDLER, handler)
 
 
-def saves_on_all_ranks(trainer: Any) -> bool:
+def saves_on_all_ranks(trainer: Trainer) -> bool:
     """Return whether all ranks are saving the current checkpoint at the same step.
 
     They are not after an exception, or in the handler of Slurm's requeue signal.
@@ -210,18 +218,18 @@ def saves_on_all_ranks(trainer: Any) -> bool:
     return not trainer.interrupted and not _in_slurm_handler.get(trainer, False)
 
 
-def dump_checkpoint(trainer: Any) -> dict[str, Any]:
+def dump_checkpoint(trainer: Trainer) -> dict[str, Any]:
     """Return the dict that `save_checkpoint` would write. It shares the tensors of the model and the optimizers."""
     return dict(trainer._checkpoint_connector.dump_checkpoint(weights_only=False))
 
 
-def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
+def before_collective_save(patches: Patches, trainer: Trainer, callback: Callable[[], None]) -> None:
     """Call `callback` before each checkpoint that all ranks save at the same step.
 
     This wraps `trainer.save_checkpoint` until `patches` is closed.
     """
 
-    def save_checkpoint(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def save_checkpoint[**P](method: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Call `callback` if all ranks are saving together, and then in any case save the checkpoint."""
         if saves_on_all_ranks(trainer):
             callback()
@@ -230,14 +238,14 @@ def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[]
     patches.wrap(trainer, "save_checkpoint", save_checkpoint)
 
 
-def without_callback[R](callback: object, function: Callable[..., R], trainer: Any, *arguments: object) -> R:
+def without_callback[R](callback: object, function: Callable[..., R], trainer: Trainer, *arguments: object) -> R:
     """Return `function(trainer, *arguments)`, during which the Trainer does not have this callback."""
     with Patches() as patches:
         patches.set(trainer, "callbacks", [other for other in trainer.callbacks if other is not callback])
         return function(trainer, *arguments)
 
 
-def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callable[[], bool]) -> None:
+def broadcast_sigterm_only_if(patches: Patches, trainer: Trainer, condition: Callable[[], bool]) -> None:
     """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds.
 
     This wraps the epoch loop's method until `patches` is closed. If Lightning lacks that method, it only warns.
@@ -248,7 +256,7 @@ def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callabl
     patches.wrap(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda method: condition() and method())
 
 
-def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
+def if_nothing_to_train(patches: Patches, trainer: Trainer, callback: Callable[[], None]) -> None:
     """Call `callback` if Lightning is about to skip the training loop because nothing is left to train.
 
     This wraps `fit_loop.run` until `patches` is closed, so the check happens when `fit` reaches that call.
@@ -266,14 +274,16 @@ def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], N
     patches.wrap(trainer.fit_loop, "run", run)
 
 
-def skip_truncated_checkpoint(patches: Patches, trainer: Any, callback: Callable[[str], None]) -> None:
+def skip_truncated_checkpoint(patches: Patches, trainer: Trainer, callback: Callable[[str], None]) -> None:
     """If `ckpt_path` fails to load because it is truncated, pass it to `callback`, and continue without it.
 
     This wraps the checkpoint connector's `resume_start` until `patches` is closed, and does nothing if Lightning lacks
     that method. Other errors are raised as usual.
     """
 
-    def resume_start(method: Callable[..., None], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+    def resume_start(
+        method: Callable[..., None], checkpoint_path: object = None, *args: object, **kwargs: object
+    ) -> None:
         """Read the checkpoint. If it is truncated, start without one and report its path to `callback`."""
         try:
             method(checkpoint_path, *args, **kwargs)
@@ -287,18 +297,18 @@ def skip_truncated_checkpoint(patches: Patches, trainer: Any, callback: Callable
         patches.wrap(trainer._checkpoint_connector, "resume_start", resume_start)
 
 
-def has_nothing_to_train(trainer: Any) -> bool:
+def has_nothing_to_train(trainer: Trainer) -> bool:
     """Return whether Lightning would skip the fit loop, for example because its last step has been reached."""
     return bool(trainer.fit_loop.skip)
 
 
-def keep_train_loader_whole(patches: Patches, trainer: Any, condition: Callable[[Any], bool]) -> None:
+def keep_train_loader_whole(patches: Patches, trainer: Trainer, condition: Callable[[object], bool]) -> None:
     """Keep Lightning's DistributedSampler out of a train loader for which `condition` holds.
 
     Lightning then counts batches as in a single process.
     """
 
-    def prepare(method: Callable[..., Any], dataloader: Any, shuffle: bool, mode: Any) -> Any:
+    def prepare(method: Callable[..., object], dataloader: object, shuffle: bool, mode: RunningStage) -> object:
         """Return such a train loader unchanged, and any other loader as Lightning prepares it."""
         is_whole = mode == "train" and condition(dataloader)
         return dataloader if is_whole else method(dataloader, shuffle=shuffle, mode=mode)
@@ -306,10 +316,10 @@ def keep_train_loader_whole(patches: Patches, trainer: Any, condition: Callable[
     patches.wrap(trainer._data_connector, "_prepare_dataloader", prepare)
 
 
-def skip_first_batches(patches: Patches, trainer: Any, count: int) -> None:
+def skip_first_batches(patches: Patches, trainer: Trainer, count: int) -> None:
     """Make the next epoch read `count` batches of the train loader, and discard them, before it trains."""
 
-    def on_run_start(method: Callable[[Any], None], fetcher: Any) -> None:
+    def on_run_start(method: Callable[[Iterator[object]], None], fetcher: Iterator[object]) -> None:
         """Begin the epoch as Lightning does, and then skip the batches, once."""
         nonlocal count
         method(fetcher)
@@ -320,12 +330,12 @@ def skip_first_batches(patches: Patches, trainer: Any, count: int) -> None:
     patches.wrap(trainer.fit_loop.epoch_loop, "on_run_start", on_run_start)
 
 
-def steps_take_iterator(trainer: Any) -> bool:
+def steps_take_iterator(trainer: Trainer) -> bool:
     """Return whether `training_step` takes `dataloader_iter`, and so draws its batches itself."""
     return is_instance(trainer.fit_loop._data_fetcher, "_DataLoaderIterDataFetcher")
 
 
-def replace_fetcher(patches: Patches, trainer: Any, fetcher: Any) -> None:
+def replace_fetcher(patches: Patches, trainer: Trainer, fetcher: Iterator[object]) -> None:
     """Train on the batches of this fetcher. Only `end_epoch` then ends an epoch.
 
     The old fetcher is torn down, and is not restored when `patches` is closed.
@@ -335,12 +345,12 @@ def replace_fetcher(patches: Patches, trainer: Any, fetcher: Any) -> None:
     patches.wrap(trainer.fit_loop.epoch_loop, "_num_ready_batches_reached", lambda method: trainer.is_last_batch)
 
 
-def end_epoch(trainer: Any) -> None:
+def end_epoch(trainer: Trainer) -> None:
     """Make the current batch the last of its epoch."""
     trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
 
 
-def validate_every(trainer: Any, batches: float | None) -> None:
+def validate_every(trainer: Trainer, batches: float | None) -> None:
     """Make Lightning validate after every `batches` training batches.
 
     With infinity, it validates after an epoch's last batch, whichever that is.
@@ -348,7 +358,7 @@ def validate_every(trainer: Any, batches: float | None) -> None:
     trainer.val_check_batch = batches
 
 
-def forget_restart(trainer: Any) -> None:
+def forget_restart(trainer: Trainer) -> None:
     """Keep the loops from completing the batch, validation or epoch in which a restored checkpoint was saved.
 
     This calls `on_iteration_done` on the fit, epoch and validation loops, and resets the batch progress.
@@ -359,7 +369,7 @@ def forget_restart(trainer: Any) -> None:
     epoch_loop.batch_progress.reset()
 
 
-def set_epoch(trainer: Any, epoch: int, is_in_epoch: bool) -> None:
+def set_epoch(trainer: Trainer, epoch: int, is_in_epoch: bool) -> None:
     """Set the Trainer's `current_epoch`. With `is_in_epoch`, also mark that epoch as begun."""
     progress = trainer.fit_loop.epoch_progress
     progress.reset()
@@ -369,32 +379,32 @@ def set_epoch(trainer: Any, epoch: int, is_in_epoch: bool) -> None:
         progress.increment_started()
 
 
-def steps_between_checkpoints(model_checkpoint: Any) -> int:
+def steps_between_checkpoints(model_checkpoint: ModelCheckpoint) -> int:
     """Return the `every_n_train_steps` of a `ModelCheckpoint`, or 0 if it has none."""
     return int(getattr(model_checkpoint, "_every_n_train_steps", 0))
 
 
-def save_every(patches: Patches, model_checkpoint: Any, steps: int) -> None:
+def save_every(patches: Patches, model_checkpoint: ModelCheckpoint, steps: int) -> None:
     """Set the `every_n_train_steps` of a `ModelCheckpoint` until `patches` is closed."""
     patches.set(model_checkpoint, "_every_n_train_steps", steps)
 
 
-def log_every(patches: Patches, trainer: Any, steps: int) -> None:
+def log_every(patches: Patches, trainer: Trainer, steps: int) -> None:
     """Set the Trainer's `log_every_n_steps` until `patches` is closed."""
     patches.set(trainer, "log_every_n_steps", steps)
 
 
-def set_accumulation(trainer: Any, batches: int) -> None:
+def set_accumulation(trainer: Trainer, batches: int) -> None:
     """Set the Trainer's `accumulate_grad_batches` to `batches`. The change is not undone later."""
     trainer.accumulate_grad_batches = batches
 
 
-def set_max_steps(trainer: Any, steps: int) -> None:
+def set_max_steps(trainer: Trainer, steps: int) -> None:
     """Set the Trainer's `max_steps` through its epoch loop, since it has no setter. It is not undone later."""
     trainer.fit_loop.epoch_loop.max_steps = steps
 
 
-def set_estimates(patches: Patches, trainer: Any, steps: Callable[[], int], batches: Callable[[], int]) -> None:
+def set_estimates(patches: Patches, trainer: Trainer, steps: Callable[[], int], batches: Callable[[], int]) -> None:
     """Make `estimated_stepping_batches` return `steps()`, and `num_training_batches` return `batches()`.
 
     That lasts until `patches` is closed.
@@ -406,7 +416,7 @@ def set_estimates(patches: Patches, trainer: Any, steps: Callable[[], int], batc
     )
 
 
-def keep_estimates_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
+def keep_estimates_for(patches: Patches, trainer: Trainer, scheduler: LRScheduler) -> None:
     """Patch `scheduler.step`, so that it sees the Trainer as it is now, before the job changes it.
 
     During each such step, the Trainer computes its own estimates, from the `accumulate_grad_batches` and `max_steps`
@@ -415,10 +425,10 @@ def keep_estimates_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
     trainer_class = type(trainer)
     accumulation = trainer.accumulate_grad_batches
     max_steps = trainer.max_steps
-    method = type(scheduler).step
+    method: Callable[..., object] = type(scheduler).step
 
     @functools.wraps(method)
-    def step(*args: Any, **kwargs: Any) -> Any:
+    def step(*args: object, **kwargs: object) -> object:
         """Run the scheduler's `step` with the Trainer's original class, accumulation and `max_steps`."""
         with Patches() as during:
             during.set_class(trainer, trainer_class)
@@ -430,7 +440,7 @@ def keep_estimates_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
     patches.override(scheduler, step=step)
 
 
-def set_step(trainer: Any, step: int, batch_steps: int, accumulation: int, is_in_batch: bool) -> None:
+def set_step(trainer: Trainer, step: int, batch_steps: int, accumulation: int, is_in_batch: bool) -> None:
     """Set `global_step`, the loggers' step and `total_batch_idx` to match a step of the job.
 
     Args:
@@ -447,7 +457,7 @@ def set_step(trainer: Any, step: int, batch_steps: int, accumulation: int, is_in
     set_global_step(trainer, step * batch_steps)
 
 
-def set_global_step(trainer: Any, global_step: int) -> None:
+def set_global_step(trainer: Trainer, global_step: int) -> None:
     """Set `trainer.global_step`, through the progress counter of automatic or manual optimization."""
     epoch_loop = trainer.fit_loop.epoch_loop
     progress = epoch_loop.manual_optimization.optim_step_progress

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvstore.bindings.frameworks.intervals import Interval
 from kvstore.bindings.frameworks.local_run import LocalRun
@@ -13,8 +13,12 @@ from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
 
-def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
+
+def fixed_intervals(trainer: Trainer, batch_steps: int) -> list[int]:
     """Return the intervals, in steps of the job, at which Lightning saves or validates.
 
     They come from each `ModelCheckpoint` with `every_n_train_steps`, and from an integer `val_check_interval` if
@@ -32,7 +36,7 @@ def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
     return [interval // math.gcd(interval, per_step) for interval, per_step in counts if interval]
 
 
-def align_intervals_with_data(patches: Patches, trainer: Any, run: LocalRun, loader: SharedLoader) -> None:
+def align_intervals_with_data(patches: Patches, trainer: Trainer, run: LocalRun, loader: SharedLoader) -> None:
     """Have Lightning save, log and validate after the same shares of the data as it would on one machine.
 
     This is for a job that divides the accumulation, whose steps vary in size. The Trainer's intervals are replaced
@@ -68,7 +72,7 @@ def align_intervals_with_data(patches: Patches, trainer: Any, run: LocalRun, loa
         )
 
 
-def _checkpoint_intervals(trainer: Any) -> list[tuple[Any, int]]:
+def _checkpoint_intervals(trainer: Trainer) -> list[tuple[ModelCheckpoint, int]]:
     """Return each `ModelCheckpoint` that saves by steps, paired with its `every_n_train_steps`."""
     savers = [callback for callback in trainer.callbacks if is_instance(callback, "ModelCheckpoint")]
     return [(saver, steps) for saver in savers if (steps := internals.steps_between_checkpoints(saver))]

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch import nn
+from torch.optim import Optimizer
 
 from kvstore.bindings.frameworks.data_default import explain_default
 from kvstore.bindings.frameworks.life_cycle import warn_of_single_process
@@ -28,6 +29,9 @@ from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.settings import Delay, FixedSettings, Interface, Interval, settings_among
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
 
 _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
 """The names of the optimizer classes that communicate among all ranks, and so are refused."""
@@ -113,13 +117,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         divide_accumulation: bool | None = None,
         divide_batch: bool | None = None,
         replica_size: int | None = None,
-        compression_params: Mapping[str, Any] | str | None = AUTO,
+        compression_params: Mapping[str, object] | str | None = AUTO,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
         delay: Delay | None = None,
         fragments: int | None = None,
-        **settings: Any,
+        **settings: object,
     ) -> None:
         """Validate the settings, and refuse `kvstore`. The job is joined only when training starts."""
         if "kvstore" in settings:
@@ -150,7 +154,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         """Return the state for a copy, which has the settings but no run, patches or optimizer state."""
         return super().__getstate__() | {"_fit": None, "_run": None}
 
-    def _trains_alone(self, trainer: Any) -> bool:
+    def _trains_alone(self, trainer: Trainer) -> bool:
         """Return whether the Trainer has one process, and no launcher has given it a job."""
         return super()._trains_alone(trainer) and not _has_scheduler()
 
@@ -158,7 +162,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         """Return the `id` of each tensor of `module` that the setting `exclude` selects."""
         return self._cycle.own_tensors(module)
 
-    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Check the Trainer, and before `fit` patch it for shared data and for resuming from the job's state."""
         self._fit.patches.close()  # Remove the patches of a `fit` that never began to train, as under the Tuner.
         super().setup(trainer, pl_module, stage)
@@ -175,7 +179,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
             internals.if_nothing_to_train(fit.patches, trainer, join)
             internals.skip_truncated_checkpoint(fit.patches, trainer, partial(setattr, fit, "truncated"))
 
-    def _decide_on_data(self, trainer: Any, loader: object) -> bool:
+    def _decide_on_data(self, trainer: Trainer, loader: object) -> bool:
         """Return whether this run divides its data. Without a setting, the first call in a `fit` is a collective."""
         fit = self._fit
         if fit.shares_data is None:
@@ -187,13 +191,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
                     shared_data.check(trainer)
         return fit.shares_data
 
-    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """If a checkpoint is being loaded, copy the optimizers' state before Lightning overwrites it."""
         fit = self._fit
         if self._loaded is not None:
             fit.initial_state = OptimizerState(trainer)
 
-    def _join_after_finished_checkpoint(self, trainer: Any, pl_module: Any) -> None:
+    def _join_after_finished_checkpoint(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the job although Lightning sees nothing left to train, and end the run if the job agrees.
 
         This machine's checkpoint is that of a finished run, but the job may be at another step.
@@ -203,7 +207,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
             if internals.has_nothing_to_train(trainer):
                 self.on_train_end(trainer, pl_module)
 
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the Trainer, join the job, and resume at its step. In a single process, only log a warning."""
         if self._extension is not None:  # `_join_after_finished_checkpoint` has started the run already.
             return
@@ -227,18 +231,20 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         if self._run is not None:
             self._extension = LocalStepsExtension(trainer, pl_module, self._run, fit, framework.is_at_jobs_step)
 
-    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """During a run, restore the validation interval and let Lightning's estimates follow the job."""
         if self._extension is not None:
             self._extension.begin_epoch()
 
-    def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
+    def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         """During a run, add any optimizers that the Trainer has gained to `local`, before their first step."""
         # A callback may have replaced the optimizers, for example to unfreeze layers.
         if self._extension is not None:
             self._extension.run.update_optimizers()
 
-    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: object, batch: object, batch_idx: int
+    ) -> None:
         """Record the batch's loss. If the batch has taken an optimizer step, count it, and run a round if one is due.
 
         The replicas are merged if training ends with this batch. The metrics are logged if Lightning logs now.
@@ -255,30 +261,30 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         extension.after_batch(batch_idx)
         extension.end_batch(trainer, has_stepped)
 
-    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge the replicas if training is about to stop, so that the last validation sees the final model."""
         if self._extension is not None and trainer.state.fn == "fit":
             self._extension.finish_if_stopping()
 
-    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge the replicas after the last epoch."""
         if self._extension is not None:
             self._extension.end_epoch()
 
-    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge the replicas if that has not happened yet, and remove the patches."""
         if self._extension is not None:
             self._extension.finish()
         self._fit.patches.close()
         super().on_train_end(trainer, pl_module)
 
-    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Remove the patches, and give all processes one model again after callbacks have averaged the weights."""
         self._fit.patches.close()
         if self._extension is not None:
             self._extension.equalize_averages(pl_module)
 
-    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         """Mark the training as unfinished, report the exception to the job, and remove the patches."""
         super().on_exception(trainer, pl_module, exception)
         TRAINING_UNFINISHED.set()
@@ -292,7 +298,7 @@ def _has_scheduler() -> bool:
     return bool(os.environ.get(ENVIRONMENT["root_uri"]))
 
 
-def _check(trainer: Any) -> None:
+def _check(trainer: Trainer) -> None:
     """Refuse `sync_batchnorm` and communicating optimizers, which would make replicas communicate in every step."""
     if internals.syncs_batchnorm(trainer):
         raise ConfigError(

@@ -6,9 +6,14 @@ Lightning restores them before the job has decided where to resume.
 from __future__ import annotations
 
 import copy
-from typing import Any
+from typing import TYPE_CHECKING
+
+from torch.optim import Optimizer
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
 
 
 class OptimizerState:
@@ -18,7 +23,7 @@ class OptimizerState:
         positions: The `last_epoch` of each scheduler that follows the step.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         """Take the snapshot: shallow copies of the optimizers' state and settings, and deep ones of schedulers."""
         self._states = {optimizer: dict(optimizer.state) for optimizer in trainer.optimizers}
         self._settings = {optimizer: list(map(_settings, optimizer.param_groups)) for optimizer in trainer.optimizers}
@@ -46,13 +51,13 @@ class OptimizerState:
                 scheduler.load_state_dict(state)
                 self._restore_settings(scheduler.optimizer)
 
-    def _restore_settings(self, optimizer: Any) -> None:
+    def _restore_settings(self, optimizer: Optimizer) -> None:
         """Restore the learning rate and the other settings of each of the optimizer's saved groups."""
         saved = self._settings.get(optimizer, ())
         for group, settings in zip(optimizer.param_groups, saved, strict=False):  # Fine-tuning adds groups.
             group.update(settings)
 
 
-def _settings(group: dict[str, Any]) -> dict[str, Any]:
+def _settings(group: dict[str, object]) -> dict[str, object]:
     """Return a parameter group's entries other than its parameters."""
     return {name: value for name, value in group.items() if name != "params"}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
+
+from torch.optim.lr_scheduler import LRScheduler
 
 from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.patches import Patches
@@ -14,6 +16,10 @@ from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.checkpoint.start import Origin
 from kvstore.errors import ConfigError
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+    from lightning.pytorch.utilities.types import LRSchedulerConfig
 
 _OBSERVED_STEPS = 2
 """A scheduler that advances in this many first steps is taken to step in every batch."""
@@ -29,7 +35,7 @@ class JobProgress:
     loader.
     """
 
-    def __init__(self, trainer: Any, run: LocalRun, patches: Patches) -> None:
+    def __init__(self, trainer: Trainer, run: LocalRun, patches: Patches) -> None:
         """Tell the job at which steps Lightning saves or validates, and patch the Trainer for shared data.
 
         The Trainer's step and epoch are not changed yet.
@@ -45,9 +51,9 @@ class JobProgress:
         self._first_step = 0
         """The step at which the job's count was 0. A second `fit` of one Trainer continues Lightning's count."""
         self._accumulation: int = trainer.accumulate_grad_batches
-        self._positions: dict[Any, Callable[[], int]] = {}
+        self._positions: dict[LRScheduler, Callable[[], int]] = {}
         """For each scheduler that the job sets, a function that returns the steps it should have taken."""
-        self._manual_positions: dict[Any, list[int]] = {}
+        self._manual_positions: dict[LRScheduler, list[int]] = {}
         """For each scheduler that the script steps itself, its position before and after each of the first steps."""
 
         # Keep stragglers from skipping the steps at which Lightning saves or validates.
@@ -207,7 +213,7 @@ class JobProgress:
             return max_epochs
         return min(math.floor(self._loader.epoch), max_epochs - 1)
 
-    def _position_of(self, config: Any) -> Callable[[], int] | None:
+    def _position_of(self, config: LRSchedulerConfig) -> Callable[[], int] | None:
         """Return a function that gives the number of steps that the scheduler of `config` should have taken.
 
         Returns None if that is unknown: the scheduler does not follow the step count, or the script steps it manually.
@@ -256,7 +262,7 @@ class JobProgress:
             self._run.handle.schedules.drive(scheduler, position)
 
 
-def batch_steps(trainer: Any) -> int:
+def batch_steps(trainer: Trainer) -> int:
     """Return how far `global_step` advances in one step of the job: the number of optimizers, and at least 1.
 
     In manual optimization, Lightning counts once for each optimizer.
@@ -264,7 +270,7 @@ def batch_steps(trainer: Any) -> int:
     return max(len(trainer.optimizers), 1)
 
 
-def steps_per_epoch(trainer: Any) -> int | None:
+def steps_per_epoch(trainer: Trainer) -> int | None:
     """Return the optimizer steps in a pass over Lightning's own loader, or None if that has no length."""
     if trainer.num_training_batches == math.inf:
         return None

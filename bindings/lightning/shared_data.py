@@ -8,7 +8,7 @@ import math
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -25,6 +25,9 @@ from kvstore.bindings.torch.local_steps.checkpoint.file_names import file_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
 
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+
 
 class Fetcher:
     """A replacement for Lightning's data fetcher, which yields the batches of a `SharedLoader`.
@@ -35,20 +38,20 @@ class Fetcher:
     done = False
     """Always False. Only a step shows whether an epoch has ended, since the job's plan may change in it."""
 
-    def __init__(self, loader: SharedLoader, trainer: Any) -> None:
+    def __init__(self, loader: SharedLoader, trainer: Trainer) -> None:
         """Create the one iterator over the loader's batches that all epochs share."""
         # `fetched` counts this epoch's batches, and `_step_ends_at` is the count at which the current step ends.
         self.fetched = self._step_ends_at = 0
         self._loader = loader
         self._trainer = trainer
-        self._batches: Iterator[Any] = loader.batches()
+        self._batches: Iterator[object] = loader.batches()
 
     def __iter__(self) -> Fetcher:
         """Reset the batch count for a new epoch. The batches continue where the last epoch ended."""
         self.fetched = self._step_ends_at = 0
         return self
 
-    def __next__(self) -> tuple[Any, int, int]:
+    def __next__(self) -> tuple[object, int, int]:
         """Return a batch, its index in the epoch, and the index of its loader, which is 0.
 
         If the job divides the accumulation, the first batch of a step also sets the Trainer's
@@ -67,7 +70,7 @@ class Fetcher:
         self._batches = iter(())
 
 
-def is_default(store: Store, trainer: Any, loader: Any, saved: Mapping[str, Any] | None) -> bool:
+def is_default(store: Store, trainer: Trainer, loader: object, saved: Mapping[str, Any] | None) -> bool:
     """Return whether a launched job divides the data of a Trainer with `share_data=None`. All its processes call it.
 
     It does not if the Trainer spans the job, or if the script shards `loader` over the job itself. Otherwise this joins
@@ -102,7 +105,7 @@ def _folder_with_first_file(saved: Mapping[str, Any] | None) -> Iterator[Path]:
         yield Path(folder)
 
 
-def check(trainer: Any) -> None:
+def check(trainer: Trainer) -> None:
     """Raise ConfigError for an option or a callback of the Trainer that conflicts with shared data."""
     internals.check_version(trainer, "2.6", "shared data")
 
@@ -130,7 +133,7 @@ def check(trainer: Any) -> None:
             raise _refused(type(callback).__name__, "it replaces the scheduler and adds an epoch; use WeightAveraging")
 
 
-def share(run: LocalRun, trainer: Any, patches: Patches, batch_steps: int) -> None:
+def share(run: LocalRun, trainer: Trainer, patches: Patches, batch_steps: int) -> None:
     """Hand the Trainer's loader to the job, and make Lightning train on the job's batches.
 
     Args:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
 from kvstore.bindings.lightning import internals
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
 
 _OF_JOB = ("optimizer_states", "lr_schedulers", "loops")
 """The entries of Lightning's checkpoint that the job saves itself."""
@@ -19,7 +22,7 @@ _WEIGHTS = "weights "
 """Prefixes of the parts that hold one callback's state, or the names of the model's own tensors in an entry."""
 
 
-def save_state(trainer: Any) -> dict[str, Any]:
+def save_state(trainer: Trainer) -> dict[str, object]:
     """Return the Trainer's state for a periodic checkpoint, as parts by name.
 
     The parts are the entries of Lightning's checkpoint, with one part for each callback. The model's own tensors, the
@@ -45,7 +48,7 @@ def save_state(trainer: Any) -> dict[str, Any]:
     return parts
 
 
-def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
+def load_state(trainer: Trainer, parts: Mapping[str, Any]) -> None:
     """Restore the parts of `save_state`, by calling the hooks that a resume from `ckpt_path` would call.
 
     Entries that the parts lack come from the Trainer's present state. Without parts, it does nothing.
@@ -83,7 +86,7 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
             callback.load_state_dict(copy.deepcopy(state))
 
 
-def _is_same(value: Any, weight: Any) -> bool:
+def _is_same(value: object, weight: object) -> bool:
     """Return whether `value` is the model's tensor `weight` and not a copy. A sparse tensor counts as the same."""
     if not (isinstance(value, Tensor) and isinstance(weight, Tensor)):
         return False
