@@ -1,32 +1,46 @@
-"""Refuses `Accelerator` setups in which gradient compression or local steps would not work.
+"""Refuses `Accelerator` setups and scripts with which gradient compression or local steps would not work.
 
-The checks serve both the user's own accelerator and the Trainer's.
+The checks of the setup serve both the user's own accelerator and the Trainer's. `refuse_same_data` and `OtherModels`
+watch the first steps of a script that may rely on accelerate to span the whole job.
 """
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
+from torch.utils.data import RandomSampler, SequentialSampler
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.mesh import check_mesh
 from kvstore.bindings.frameworks.patches import require_version
 from kvstore.bindings.frameworks.wrappers import sharding_of
 from kvstore.bindings.torch.ddp.job.job import has_other_workers, refuse_sharding_under_launch
+from kvstore.bindings.torch.description.data import MIN_DESCRIBED_SAMPLES, summarize_samples
+from kvstore.bindings.torch.edits.fingerprints import checksums
+from kvstore.bindings.torch.internals import local_part
+from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.model.parameters import refused
+from kvstore.config import ALLOW_SAME_BATCHES
 from kvstore.errors import ConfigError, NotSupportedError
+from kvstore.group.identical_batches import may_refuse
 from kvstore.terminal import inform
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
+    from accelerate.data_loader import DataLoaderShard
 
 LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
 WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
 _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
+TOPIC = "the data of the prepared loader"
+"""The name of the collective in which the machines compare their data."""
+_COMPARED_STEPS = (0, 2, 10)
+"""The step counts at which the parameters are read. A warm-up or a GAN's schedule may delay their first change."""
 
 
 def check_compression(accelerator: Accelerator, model: nn.Module) -> None:
@@ -108,3 +122,81 @@ def check_data_parallel(
         )
 
     check_mesh(accelerator, model, replica_size)
+
+
+def refuse_same_data(accelerator: Accelerator, all_gather: Callable[[str], Mapping[int, str]], remedy: str) -> None:
+    """Raise ConfigError if the script trains on a prepared loader that reads the same whole dataset on all machines.
+
+    Every process calls it in the first optimizer step. `all_gather` exchanges a text among the machines.
+
+    `accelerator.prepare` shards a loader only over the processes of one machine. The machines' batches may differ in
+    their order, so their gradients need not show that they read the same samples.
+    """
+    loader = internals.active_loader(accelerator)
+    if loader is None:
+        return
+
+    # A machine with another sampler takes part too, but describes nothing.
+    is_whole = _reads_whole_dataset(loader)
+    own_length = len(loader.dataset) if is_whole else 0
+    own_fields = summarize_samples(loader) if is_whole else {}
+    datasets = [json.loads(text) for text in all_gather(json.dumps([own_length, own_fields])).values()]
+    if len(datasets) < 2 or any(
+        length != own_length or fields.keys() != own_fields.keys() for length, fields in datasets
+    ):
+        return
+
+    # A slow machine describes fewer samples. Fields with few values, such as labels, may be equal by chance.
+    columns = [list(zip(*(fields[name] for _, fields in datasets), strict=False)) for name in own_fields]
+    is_equal = all(len(set(values)) == 1 for column in columns for values in column)
+    is_telling = any(len(set(column)) >= MIN_DESCRIBED_SAMPLES for column in columns)
+    if is_equal and is_telling and may_refuse():
+        raise ConfigError(
+            "accelerator.prepare shards a loader only within each machine, and all machines have the same dataset, so "
+            f"each epoch would train every sample once on each machine: {remedy}. If each machine is meant to read all "
+            f"of the data, with a seed of its own, set {ALLOW_SAME_BATCHES}=1"
+        )
+
+
+def _reads_whole_dataset(loader: DataLoaderShard) -> bool:
+    """Return whether a prepared loader has a default sampler, with which a machine reads each sample once per pass."""
+    sampler = getattr(internals.unsharded_batch_sampler(loader), "sampler", None)
+    if isinstance(sampler, RandomSampler):
+        return not sampler.replacement and len(sampler) == len(loader.dataset)
+    return isinstance(sampler, SequentialSampler)
+
+
+class OtherModels:
+    """Watches the trainable parameters of prepared models that local steps do not synchronize.
+
+    Many scripts leave a teacher or a reference trainable, so only a change shows that such a model is trained.
+    """
+
+    def __init__(self, synchronized: nn.Module) -> None:
+        self._synchronized = synchronized
+        self._checksums: dict[int, int] = {}
+        """The checksum of each watched parameter at the last reading, by its `id`."""
+        self._averaged: set[int] = set()
+        """The memory addresses of the tensors in registered moving averages."""
+
+    def ignore(self, average: Average) -> None:
+        """Stop watching the tensors of a registered moving average, which `finish` makes equal on all machines."""
+        self._averaged.update(tensor.data_ptr() for tensor in average.tensors())
+
+    def check(self, steps: int, models: Iterable[nn.Module], excluded: Mapping[str, Tensor]) -> None:
+        """Raise ConfigError if a watched parameter of `models` has changed. `steps` counts this process's steps."""
+        if steps not in _COMPARED_STEPS:
+            return
+
+        known = {*self._synchronized.parameters(), *excluded.values()}
+        watched = [each for model in models for each in model.parameters() if each.requires_grad and each not in known]
+        watched = [each for each in watched if local_part(each).data_ptr() not in self._averaged]
+        earlier = self._checksums
+        values = checksums(local_part(parameter.detach()) for parameter in watched)
+        self._checksums = dict(zip(map(id, watched), values, strict=True))
+        if any(earlier.get(identity, value) != value for identity, value in self._checksums.items()):
+            raise ConfigError(
+                "the script trains another prepared model, which local steps do not synchronize, so the machines' "
+                "versions of it would differ: prepare one module that contains all models, and pass it to "
+                "use_local_steps. If that model is a moving average, pass it to register_average"
+            )

@@ -6,7 +6,7 @@ import contextlib
 import sys
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -35,8 +35,8 @@ def stand_in_for_ddp(patches: Patches, accelerator: Accelerator, model: nn.Modul
     if accelerator.num_processes > 1:
         return
 
-    wrapper: Any = _DdpStandIn(patches, model, compressor) if compressor.needs_after_backward else uncompiled(model)
-    internals.extend_no_sync(patches, accelerator, model, lambda: wrapper.no_sync())
+    wrapper = _DdpStandIn(patches, model, compressor) if compressor.needs_after_backward else uncompiled(model)
+    internals.extend_no_sync(patches, accelerator, model, wrapper)
 
 
 class _DdpStandIn:

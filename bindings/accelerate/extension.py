@@ -12,7 +12,6 @@ from torch import nn
 from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.resume import RunCheckpoints
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import Communicator
 from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.patches import Patches
@@ -33,7 +32,7 @@ class AcceleratorExtension:
 
     def __init__(self, accelerator: Accelerator) -> None:
         """Start without models, and hook `save_state`, `load_state`, `log` and `free_memory` for good."""
-        self.communicators: dict[nn.Module, Communicator] = {}
+        self.communicators: dict[nn.Module, Compressor | LocalRun] = {}
         self.checkpoints: RunCheckpoints | None = None
         self.patches = Patches()
         self._accelerator = accelerator

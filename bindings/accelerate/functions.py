@@ -15,8 +15,6 @@ from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
 from kvstore.bindings.accelerate.extension import AcceleratorExtension
 from kvstore.bindings.accelerate.framework import AcceleratorFramework
-from kvstore.bindings.accelerate.other_models import OtherModels
-from kvstore.bindings.accelerate.same_data import TOPIC, refuse_same_data
 from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
@@ -301,7 +299,7 @@ class LocalStepsHandle(FixedSettings):
         self._optimizer = optimizer
         self._extension = extension = AcceleratorExtension.of(accelerator)
         self._has_earlier_steps = has_earlier_steps
-        self._other_models = OtherModels(module)
+        self._other_models = checks.OtherModels(module)
         internals.around_update(extension.patches, accelerator, optimizer, self._before_step, self._step)
 
     @property
@@ -317,9 +315,7 @@ class LocalStepsHandle(FixedSettings):
     @property
     def local(self) -> LocalSteps | None:
         """The `LocalSteps` of this run, for example for `register_state`. None in a single process."""
-        if self._run is None:
-            return None
-        return self._run.local
+        return None if self._run is None else self._run.local
 
     def share_data(
         self,
@@ -515,10 +511,10 @@ class LocalStepsHandle(FixedSettings):
 
         def all_gather(text: str) -> dict[int, str]:
             """Return the text of each machine's first process, by rank."""
-            return run.handle.in_leader(lambda store: dict(store.group.all_gather(text, TOPIC, str)))
+            return run.handle.in_leader(lambda store: dict(store.group.all_gather(text, checks.TOPIC, str)))
 
         if self._steps == 0 and self._loader is None and run.loader is None:
-            refuse_same_data(
+            checks.refuse_same_data(
                 self._accelerator, all_gather, "train on the result of local.share_data(loader, epochs=...)"
             )
         self._other_models.check(self._steps, internals.prepared(self._accelerator).models, run.local.excluded)
@@ -557,7 +553,7 @@ def _check_data_in_first_step(accelerator: Accelerator, everyone: JobChannel) ->
         if not is_checked:
             is_checked = True
             remedy = "train on the result of kvstore.bindings.accelerate.share_data(accelerator, loader)"
-            refuse_same_data(accelerator, lambda text: everyone.all_gather(text, TOPIC, str), remedy)
+            checks.refuse_same_data(accelerator, lambda text: everyone.all_gather(text, checks.TOPIC, str), remedy)
 
     patches = AcceleratorExtension.of(accelerator).patches
     for optimizer in internals.prepared(accelerator).optimizers:

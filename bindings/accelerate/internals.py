@@ -39,6 +39,8 @@ from torch import Tensor, nn
 
 from kvstore.bindings.frameworks.patches import (
     Patches,
+    calling_after,
+    calling_before,
     fall_back_to_broadcast,
     first_missing,
     require,
@@ -231,16 +233,12 @@ def add_hooks(
         """Run accelerate's `log` with gradkv's metrics added. The script's values win if a name is in both."""
         return method({**metrics(), **values}, *args, **kwargs)
 
-    def free_memory[R](method: Callable[..., R], *args: object) -> R:
-        """Call `before_free`, and then accelerate's `free_memory`."""
-        before_free()
-        return method(*args)
-
     accelerator.register_load_state_pre_hook(lambda models, directory: directories.append(Path(directory)))
 
     # These `Patches` are never closed, so the wrappers outlast `free_memory`.
-    for wrapper in (load_state, log, free_memory):
-        Patches().wrap(accelerator, wrapper.__name__, wrapper)
+    Patches().wrap(accelerator, "load_state", load_state)
+    Patches().wrap(accelerator, "log", log)
+    Patches().wrap(accelerator, "free_memory", calling_before(before_free))
 
 
 def around_update(
@@ -300,21 +298,16 @@ def replace_skipping(patches: Patches, accelerator: Accelerator, loader: object,
     patches.wrap(accelerator, "skip_first_batches", skip_first_batches)
 
 
-def extend_no_sync(
-    patches: Patches,
-    accelerator: Accelerator,
-    model: nn.Module,
-    inner_no_sync: Callable[[], contextlib.AbstractContextManager[None]],
-) -> None:
-    """Have `accelerator.no_sync(model)` enter `inner_no_sync()` too."""
+def extend_no_sync(patches: Patches, accelerator: Accelerator, model: nn.Module, wrapper: Any) -> None:
+    """Have `accelerator.no_sync(model)` enter `wrapper.no_sync()` too."""
     trained = uncompiled(model)
 
     @contextlib.contextmanager
     def no_sync(
         method: Callable[[nn.Module], contextlib.AbstractContextManager[None]], model: nn.Module
     ) -> Iterator[None]:
-        """Enter accelerate's `no_sync`, and for the trained model also `inner_no_sync()`."""
-        with method(model), inner_no_sync() if uncompiled(model) is trained else contextlib.nullcontext():
+        """Enter accelerate's `no_sync`, and for the trained model also `wrapper.no_sync()`."""
+        with method(model), wrapper.no_sync() if uncompiled(model) is trained else contextlib.nullcontext():
             yield
 
     patches.wrap(accelerator, "no_sync", no_sync)
@@ -351,19 +344,14 @@ def step_for_all_processes(
     patches.wrap(scheduler, "step", step)
 
 
-def after_prepare(patches: Patches, accelerator: Accelerator, name: str, callback: Callable[[Any], None]) -> None:
+def after_prepare[Result](
+    patches: Patches, accelerator: Accelerator, name: str, callback: Callable[[Result], None]
+) -> None:
     """Call `callback` with each result of the accelerator's method `name`, such as `prepare_model`.
 
     `prepare` calls those methods too.
     """
-
-    def prepare[**P, R](method: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the accelerator's method, pass its result to `callback`, and return that result."""
-        result = method(*args, **kwargs)
-        callback(result)
-        return result
-
-    patches.wrap(accelerator, name, prepare)
+    patches.wrap(accelerator, name, calling_after(callback))
 
 
 def replace_initial_broadcast(accelerator: Accelerator, own_tensors: Callable[[nn.Module], Collection[int]]) -> None:

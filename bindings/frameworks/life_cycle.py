@@ -1,7 +1,9 @@
 """What gradient compression and local steps have in common within a framework's training loop.
 
 A callback keeps its settings in a *life cycle*, which starts one training run after the other: a `Compressor` or a
-`LocalTraining`. The binding then translates the framework's events into these calls.
+`LocalTraining`. During a run, the *communicator* is that `Compressor`, or the `LocalRun` that `LocalTraining` has
+started. Both have `stats`, `process_name` and the methods to save and restore, so checkpoints and logs treat them
+the same. A binding translates the framework's events into these calls.
 
 | call | Hugging Face Trainer | accelerate | Lightning |
 |---|---|---|---|
@@ -18,13 +20,9 @@ import logging
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any, Protocol
 
 import torch
 from torch import nn
-
-from kvstore.bindings.frameworks.metrics import StatsSource
 
 log = logging.getLogger("kvstore")
 
@@ -42,29 +40,6 @@ class TrainingRunSpec:
     """The DDP wrapper around the model, or an empty sequence if there is none."""
     cleanup: ExitStack = field(default_factory=ExitStack)
     """The stack that undoes the run's changes to the model. The binding closes it when the run ends."""
-
-
-class Communicator(StatsSource, Protocol):
-    """The object that communicates during a run, as checkpoints and logs see it: a `Compressor` or a `LocalRun`.
-
-    Every rank makes the same calls, unless a method says otherwise.
-    """
-
-    @property
-    def process_name(self) -> str:
-        """A name for this process that is unique in the job, and can be part of a file name."""
-
-    def save(self, directory: Path) -> None:
-        """Add this process's files to the directory of a framework's checkpoint."""
-
-    def save_dict(self, collective: bool) -> object:
-        """Return the state of all ranks on rank 0, for a checkpoint that is one file.
-
-        Unless `collective`, other ranks may not be calling. Their state is then left out, with a message.
-        """
-
-    def restore_dict(self, state: Any) -> None:
-        """Load a result of `save_dict`. `state` is None if the checkpoint has none."""
 
 
 def warn_of_single_process(remedy: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from torch.torch_version import TorchVersion
 
@@ -56,6 +56,29 @@ def missing_member_error(package: str, member: str) -> NotSupportedError:
     )
 
 
+def calling_before(callback: Callable[[], object]) -> Callable[..., object]:
+    """Return a wrapper for `Patches.wrap` that calls `callback()` before the method."""
+
+    def wrapper[**P, R](method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the callback, and then the method."""
+        callback()
+        return method(*args, **kwargs)
+
+    return wrapper
+
+
+def calling_after[R](callback: Callable[[R], object]) -> Callable[..., R]:
+    """Return a wrapper for `Patches.wrap` that passes the method's result to `callback`, and then returns it."""
+
+    def wrapper[**P](method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the method, and then the callback."""
+        result = method(*args, **kwargs)
+        callback(result)
+        return result
+
+    return wrapper
+
+
 def view_of[Owner](owner: Owner, **attributes: object) -> Owner:
     """Return an object that shares the methods and the state of `owner`, but has other values for these attributes.
 
@@ -72,3 +95,37 @@ def view_of[Owner](owner: Owner, **attributes: object) -> Owner:
 def _constant_property(value: object) -> property:
     """Return a read-only property that always gives `value`."""
     return property(lambda self: value)
+
+
+class Interval(int):
+    """An `int` for which `count % interval` returns `remainder(count)`.
+
+    To all other code, and in files, it is a plain `int`.
+
+    Frameworks end an accumulation, log and save when one of their counters is a multiple of a setting. That fails once
+    the length of a step changes in mid-run, and they have no hook for it.
+    """
+
+    _remainder: Callable[[int], int]
+
+    def __new__(cls, value: int, remainder: Callable[[int], int]) -> Interval:
+        """Create the integer `value`, with the function `remainder` that answers `count % interval`."""
+        interval = super().__new__(cls, value)
+        interval._remainder = remainder
+        return interval
+
+    def __rmod__(self, count: int) -> int:
+        """Return `remainder(count)` as the result of `count % self`, instead of the arithmetic remainder."""
+        return self._remainder(count)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle and copy it as a plain `int`."""
+        return int, (int(self),)
+
+
+def counted_from(first: int, length: int) -> int:
+    """Return an integer equal to `length`, for which `count % result` is `(count - first) % length`.
+
+    It is the plain `length` if `first` is a multiple of that, and otherwise an `Interval`.
+    """
+    return length if first % length == 0 else Interval(length, lambda count: (count - first) % length)

@@ -26,9 +26,7 @@ def unwrapped(model: nn.Module) -> nn.Module:
 def ddp_around(model: nn.Module) -> list[nn.parallel.DistributedDataParallel]:
     """Return a list with the DDP wrapper if `model` is one, compiled or not, and otherwise an empty list."""
     model = uncompiled(model)
-    if isinstance(model, nn.parallel.DistributedDataParallel):
-        return [model]
-    return []
+    return [model] if isinstance(model, nn.parallel.DistributedDataParallel) else []
 
 
 def inner_optimizers(optimizers: Iterable[object]) -> list[Optimizer]:

@@ -21,7 +21,7 @@ from torch import nn
 
 from kvstore.bindings.accelerate.internals import replace_initial_broadcast
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import Communicator
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.huggingface import internals, publishing
@@ -52,7 +52,7 @@ _ATTACHED: WeakKeyDictionary[Trainer, WeakSet[object]] = WeakKeyDictionary()
 class TrainerExtension:
     """gradkv's addition to one call of `train`: files in the Trainer's checkpoints, and metrics in its logs."""
 
-    def __init__(self, trainer_run: TrainerRun, communicator: Communicator) -> None:
+    def __init__(self, trainer_run: TrainerRun, communicator: Compressor | LocalRun) -> None:
         """Hook the Trainer's saving and logging until `close`, which also removes the staging directory.
 
         The metrics are hidden from the console unless gradkv logs at the level INFO.

@@ -32,14 +32,11 @@ class StepCollectives:
     | the methods of a known trainer; see `known_trainers.py` | the replica |
     | any other code, with `gather_within_replica` | the replica |
     | any other code | all processes |
-
-    Attributes:
-        narrowed: Whether a collective has covered only the replica since this was last reset.
     """
 
     def __init__(self, run: TrainerRun, replica: Replica, gather_within_replica: bool) -> None:
         """Wrap the Trainer's `training_step` and the accelerator's collectives, until `run` closes."""
-        self.narrowed = False
+        self._has_narrowed = False
         self._trainer = trainer = run.trainer
         self._within_replica = WithinReplica(replica)
         self._in_step = False
@@ -54,6 +51,12 @@ class StepCollectives:
         run.around_training_step(self._training_step)
         for name in COLLECTIVES if gather_within_replica else ():
             run.around_collective(name, partial(self._collective, name))
+
+    def has_narrowed(self) -> bool:
+        """Return whether a collective has covered only the replica since the last call of this method."""
+        has_narrowed = self._has_narrowed
+        self._has_narrowed = False
+        return has_narrowed
 
     def _training_step[**P](self, method: Callable[P, torch.Tensor], *args: P.args, **kwargs: P.kwargs) -> object:
         """Run the Trainer's `training_step` and return its result, with `_in_step` set meanwhile.
@@ -77,8 +80,8 @@ class StepCollectives:
         return method(*args, **kwargs)
 
     def _narrowed_collective(self, name: str, *args: object, **kwargs: object) -> object:
-        """Run the collective `name` over this replica's processes only, and set `narrowed`."""
-        self.narrowed = True
+        """Run the collective `name` over this replica's processes only, and note that for `has_narrowed`."""
+        self._has_narrowed = True
         return getattr(self._within_replica, name)(*args, **kwargs)
 
 
@@ -127,15 +130,8 @@ class DeferredCollectives:
         tokens. The results overwrite TRL's pending metrics and are added to its token total.
         """
         # All processes that gathered together have counted the same tokens, so only the first of them reports.
-        if self._step_collectives.narrowed:
-            is_first = self._replica.position == 0
-        else:
-            is_first = self._trainer.args.process_index == 0
-        self._step_collectives.narrowed = False
-
-        tokens = 0
-        if is_first:
-            tokens = self._trl.new_tokens
+        position = self._replica.position if self._step_collectives.has_narrowed() else self._trainer.args.process_index
+        tokens = self._trl.new_tokens if position == 0 else 0
 
         # `pending` has, for each process, the unlogged values of each metric. Average them by their position.
         counts, pending = zip(*self._gather_json([tokens, self._trl.pending]), strict=True)

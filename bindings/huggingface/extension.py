@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from torch import Tensor
-
 from kvstore.bindings.frameworks.local_run import LocalRun
+from kvstore.bindings.frameworks.patches import calling_after, calling_before
 from kvstore.bindings.huggingface.base import TrainerExtension
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
 from kvstore.bindings.huggingface.final_model import FinalReport, follow_trainer
@@ -63,11 +61,11 @@ class LocalStepsExtension(TrainerExtension):
         self._report = FinalReport(trainer_run, run, framework.counted_by_others) if run.has_separate_replicas else None
         super().__init__(trainer_run, run)
 
-        around_event(trainer_run, trainer, "on_step_begin", self._begin_step)
+        around_event(trainer_run, trainer, "on_step_begin", calling_before(self._begin_step))
         if data is None:
             run.handle.add_hyperparameters({LAST_STEP: trainer.state.max_steps})
         elif not compares_completions(trainer.args):  # GRPO's loss need not fall.
-            trainer_run.around_training_step(self._record_loss)
+            trainer_run.around_training_step(calling_after(run.record_loss))
         trainer_run.save_first_replica()
 
         self._collectives: DeferredCollectives | None = None
@@ -136,19 +134,12 @@ class LocalStepsExtension(TrainerExtension):
             # The last round is over, so the script can still save a trained model.
             log.warning("the job has ended after its last round, so this machine keeps its own final model: %s", error)
 
-    def _begin_step[**P, R](self, event: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Wrap the `on_step_begin` event: begin the step in the run and the `StepFlow`, then run `event`."""
+    def _begin_step(self) -> None:
+        """Begin the step in the run and in the `StepFlow`, before any callback gets `on_step_begin`."""
         self.run.begin_step()
         self._is_in_step = True
         self._is_epoch_empty = False
         self._flow.before_step()
-        return event(*args, **kwargs)
-
-    def _record_loss[**P](self, training_step: Callable[P, Tensor], *args: P.args, **kwargs: P.kwargs) -> Tensor:
-        """Run the Trainer's `training_step`, record its loss for the job's check, and return the loss."""
-        loss = training_step(*args, **kwargs)
-        self.run.record_loss(loss)
-        return loss
 
     def _agree_on_final_model(self) -> None:
         """Give all processes the first process's model, which may be its best checkpoint, and export that model.

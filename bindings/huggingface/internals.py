@@ -63,7 +63,15 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from kvstore.bindings.accelerate.internals import save_first_replica, uses_fsdp2
-from kvstore.bindings.frameworks.patches import Patches, missing_member_error, require, require_version, view_of
+from kvstore.bindings.frameworks.patches import (
+    Patches,
+    calling_after,
+    calling_before,
+    missing_member_error,
+    require,
+    require_version,
+    view_of,
+)
 
 if TYPE_CHECKING:
     from optuna import Study, Trial
@@ -183,14 +191,8 @@ def around_pruning(patches: Patches, trial: Trial, wrapper: Callable[[Callable[[
 
 def after_report_to_search(patches: Patches, trainer: Trainer, callback: Callable[[], None]) -> None:
     """Call `callback` in all processes after each evaluation within a trial, once the pruner has seen it."""
-
-    def report[**P](method: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
-        """Report the evaluation to the search, and then call the callback."""
-        method(*args, **kwargs)
-        callback()
-
     require("transformers", trainer, "_report_to_hp_search")
-    patches.wrap(trainer, "_report_to_hp_search", report)
+    patches.wrap(trainer, "_report_to_hp_search", calling_after(lambda _: callback()))
 
 
 def set_objective(trainer: Trainer, objective: float | list[float]) -> None:
@@ -284,15 +286,13 @@ def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
     if hasattr(trainer, "_tr_loss"):
         return lambda: float(trainer._total_loss_scalar) + float(trainer._tr_loss)
 
-    def training_step[**P](method: Callable[P, Tensor], *args: P.args, **kwargs: P.kwargs) -> Tensor:
-        """Run the training step, and add its loss to the total."""
+    def add(loss: Tensor) -> None:
+        """Add the loss of a training step to the total."""
         nonlocal total
-        loss = method(*args, **kwargs)
         total = total + loss.detach().float()
-        return loss
 
     # Older training loops keep their sum in a local variable, so compute it again here.
-    run.around_training_step(training_step)
+    run.around_training_step(calling_after(add))
     return lambda: float(total)
 
 
@@ -367,9 +367,7 @@ def optimizers_of(trainer: Trainer) -> list[Optimizer]:
     """
     inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)  # Accelerate has wrapped it.
     layer_wise = getattr(inner, "optimizer_dict", None)
-    if layer_wise:
-        return list(layer_wise.values())
-    return [trainer.optimizer]
+    return list(layer_wise.values()) if layer_wise else [trainer.optimizer]
 
 
 def has_own_loss_function(model: nn.Module) -> bool:
@@ -567,9 +565,8 @@ class TrainerRun(Patches):
             raise missing_member_error("transformers", needed)
 
         self.trainer = trainer
-        self.resumed_from: Path | None = None
-        if train_arguments["resume_from_checkpoint"]:
-            self.resumed_from = Path(train_arguments["resume_from_checkpoint"])
+        checkpoint = train_arguments["resume_from_checkpoint"]
+        self.resumed_from = Path(checkpoint) if checkpoint else None
         self.output_dir = Path(trainer._get_output_dir(train_arguments["trial"]))
         self.ignore_keys_for_eval: list[str] | None = train_arguments.get("ignore_keys_for_eval")
         self._state = trainer.state
@@ -593,27 +590,15 @@ class TrainerRun(Patches):
 
     def before_save(self, callback: Callable[[], None]) -> None:
         """Call `callback` on all ranks before the Trainer writes a checkpoint and deletes older ones."""
-
-        def save_checkpoint[**P, R](method: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-            """Call the callback, and then the Trainer's `_save_checkpoint`."""
-            callback()
-            return method(*args, **kwargs)
-
-        self._extend("_save_checkpoint", save_checkpoint)
+        self._extend("_save_checkpoint", calling_before(callback))
 
     def before_best_model(self, callback: Callable[[], None]) -> None:
         """Call `callback` before the Trainer loads its best model. Only the old loop is patched.
 
         That loop loads the model before it logs its summary.
         """
-
-        def load_best_model(method: Callable[[], None]) -> None:
-            """Call the callback, and then the Trainer's `_load_best_model`."""
-            callback()
-            method()
-
         if _has_old_loop(self.trainer):
-            self._extend("_load_best_model", load_best_model)
+            self._extend("_load_best_model", calling_before(callback))
 
     def save_first_replica(self) -> None:
         """Under FSDP2, keep the Trainer's sharded state dicts from mixing replicas that differ.

@@ -235,8 +235,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
     def _training(self, loop: TrainingLoop) -> Iterator[None]:
         """Enclose a training loop: install this run's first patches, and report an exception to the job.
 
-        It wraps `on_train_begin`. With shared data, it also creates the `SharedData`, which wraps `on_step_end` and is
-        closed at the end. It patches nothing in a single process.
+        It wraps `on_train_begin`. With shared data, it also creates the `SharedData`. It patches nothing in a single
+        process.
         """
         trainer = loop.trainer
         settings = self._cycle.settings
@@ -245,9 +245,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
                 is_default = settings.share_data is None
                 if settings.share_data or (is_default and entry_points.shares_data_by_default(loop, self._cycle)):
                     with explain_default(is_default):
-                        data = SharedData(trainer, patches, settings.divide_accumulation)
-                    self._data = patches.enter_context(contextlib.closing(data))
-                    around_event(patches, trainer, "on_step_end", self._data.end_step)
+                        self._data = SharedData(trainer, patches, settings.divide_accumulation)
                 around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
 
             try:

@@ -179,7 +179,7 @@ class _ResumedEpochRunner:
     def run(self, method: Callable[..., None], *, epoch: int, **arguments: object) -> None:
         """Run the next epoch with the Trainer's `method`, and any remaining epochs if `epoch` is its loop's last."""
         trainer = self._trainer
-        epochs = self._trainer.state.num_train_epochs
+        epochs = trainer.state.num_train_epochs
         self._run_next(method, **arguments)
         # After a checkpoint that was ahead of the job, the Trainer's loop has too few epochs left.
         while epoch == epochs - 1 and self._epoch < epochs and not trainer.control.should_training_stop:

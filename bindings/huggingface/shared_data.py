@@ -15,11 +15,9 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
-from kvstore.bindings.frameworks.intervals import counted_from
 from kvstore.bindings.frameworks.local_run import LocalRun
-from kvstore.bindings.frameworks.patches import Patches, require_version
+from kvstore.bindings.frameworks.patches import Patches, calling_before, counted_from, require_version
 from kvstore.bindings.huggingface import internals
-from kvstore.bindings.huggingface.internals import around_batches_of_step, around_event, override_arguments
 from kvstore.bindings.huggingface.known_trainers import may_split
 from kvstore.bindings.huggingface.prompts import prompt_loader
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
@@ -29,7 +27,7 @@ from kvstore.errors import ConfigError
 from kvstore.wording import remedy, setting
 
 if TYPE_CHECKING:
-    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+    from transformers import Trainer, TrainerControl
 
 _OVERLAPPING_EPOCHS = 3
 """The number of epochs whose sample orders are cached."""
@@ -38,7 +36,9 @@ _OVERLAPPING_EPOCHS = 3
 class SharedData:
     """Adapts one call of `Trainer.train` to the job's shared data. It also serves as the Trainer's loader.
 
-    The Trainer is patched from the constructor until `before_callbacks`, which must be called before `start`.
+    The Trainer sets up its loop before its first event, so this object exists before the job is joined. The binding
+    calls `before_callbacks` at that event, `start` and `start_schedule` while the run starts, and `update` after each
+    step.
     """
 
     loader: SharedLoader
@@ -63,12 +63,9 @@ class SharedData:
         self._divides = divides
 
         # The run's length is given either in steps or in epochs. The other one stays None.
-        self._steps: int | None = None
-        self._epochs: float | None = None
-        if args.max_steps > 0:
-            self._steps = args.max_steps
-        else:
-            self._epochs = args.num_train_epochs
+        self._steps: int | None = args.max_steps if args.max_steps > 0 else None
+        self._epochs: float | None = args.num_train_epochs if self._steps is None else None
+        if self._epochs is not None:
             _check_own_scheduler(trainer)
         if self._epochs is not None or divides:
             _check_single_scheduler(trainer)
@@ -77,7 +74,10 @@ class SharedData:
         self._has_prompts = False
         """Whether a batch holds the prompts of a whole step. The trainer then gets it once for each backward pass."""
 
-        self._patches = Patches()
+        internals.around_event(of_run, trainer, "on_step_end", calling_before(self._correct_epoch))
+
+        # These patches are for the Trainer's set-up only, so `before_callbacks` undoes them.
+        self._patches = of_run.enter_context(Patches())
         internals.around_train_loader(self._patches, trainer, self._replace_loader)
 
         # The job knows the position in the data.
@@ -103,7 +103,7 @@ class SharedData:
         args = self._trainer.args
         state = self._trainer.state
         temporary_max_steps = args.max_steps
-        self.close()
+        self._patches.close()
 
         if self._epochs is not None:
             internals.keep_epoch_length(self._of_run, self._trainer, temporary_max_steps)
@@ -121,10 +121,7 @@ class SharedData:
         `LocalSteps.share_data`.
         """
         args = self._trainer.args
-        seed = args.seed
-        if args.data_seed is not None:
-            seed = args.data_seed
-
+        seed = args.seed if args.data_seed is None else args.data_seed
         divides = self._divides if self._has_prompts else _may_divide(self._trainer, self._original, self._divides)
         self.loader = run.share_data(
             self._original,
@@ -175,20 +172,10 @@ class SharedData:
         self._completed_epochs = math.floor(self.loader.epoch)
         self.update(trainer.control)
 
-    def end_step[R](
-        self,
-        event: Callable[..., R],
-        args: TrainingArguments,
-        state: TrainerState,
-        control: TrainerControl,
-        **others: object,
-    ) -> R:
-        """Correct `state.epoch`, and then run the callbacks' `on_step_end`.
-
-        The Trainer has just derived the epoch from a length that this loader lacks.
-        """
+    def _correct_epoch(self) -> None:
+        """Correct `state.epoch` after a step. The Trainer has derived it from a length that this loader lacks."""
+        state = self._trainer.state
         state.epoch = self.loader.epoch_at(state.global_step)
-        return event(args, state, control, **others)
 
     def update(self, control: TrainerControl) -> None:
         """Copy the job's epoch and total steps into the Trainer's state, and end the Trainer's epoch with the job's.
@@ -220,10 +207,6 @@ class SharedData:
             script_samples = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
             samples_per_step = script_samples * self.loader.mean_share_of_step
             logs["train_samples_per_second"] = round(logs["train_steps_per_second"] * samples_per_step, 3)
-
-    def close(self) -> None:
-        """Undo the patches of the constructor."""
-        self._patches.close()
 
     def _log_lines(self) -> dict[str, str]:
         """Return new values for the Trainer's opening log lines, which it derives from the loader's length.
@@ -289,17 +272,10 @@ def _check_own_scheduler(trainer: Trainer) -> None:
         )
 
 
-def _is_layer_wise(trainer: Trainer) -> bool:
-    """Return whether the Trainer uses a layer-wise optimizer, which consists of several optimizers.
-
-    That is so if `args.optim` ends in "layerwise", or if the Trainer's optimizer wraps other ones.
-    """
-    return bool(internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"))
-
-
 def _check_single_scheduler(trainer: Trainer) -> None:
     """Raise ConfigError for a layer-wise optimizer, whose schedule cannot follow the job."""
-    if _is_layer_wise(trainer):
+    wraps_several = internals.optimizers_of(trainer) != [trainer.optimizer]
+    if wraps_several or trainer.args.optim.endswith("layerwise"):
         raise ConfigError(
             "with shared data the schedule of a layer-wise optimizer cannot follow num_train_epochs: set max_steps, "
             "without divide_accumulation"
@@ -319,9 +295,9 @@ class JobAccumulation:
         self._within_step = patches.enter_context(Patches())
         self._batches_in_epoch = 0
 
-        around_batches_of_step(patches, trainer, self._begin_step)
-        around_event(patches, trainer, "on_step_end", self._end_step)
-        around_event(patches, trainer, "on_epoch_end", self._end_epoch)
+        internals.around_batches_of_step(patches, trainer, self._begin_step)
+        internals.around_event(patches, trainer, "on_step_end", calling_before(self._within_step.close))
+        internals.around_event(patches, trainer, "on_epoch_end", calling_before(self._end_epoch))
 
     def _begin_step[R](
         self, method: Callable[..., R], epoch_iterator: object, _: int, *args: object, **kwargs: object
@@ -335,20 +311,14 @@ class JobAccumulation:
         # The Trainer ends a step when its count of the epoch's batches is a multiple of the accumulation.
         # `counted_from` makes those multiples count from this step's first batch.
         interval = counted_from(self._batches_in_epoch, batches)
-        override_arguments(self._within_step, self._trainer, gradient_accumulation_steps=interval)
+        internals.override_arguments(self._within_step, self._trainer, gradient_accumulation_steps=interval)
         self._batches_in_epoch += batches
         return method(epoch_iterator, batches, *args, **kwargs)
 
-    def _end_step[**P, R](self, event: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Restore the script's accumulation, and run the `on_step_end` event."""
-        self._within_step.close()
-        return event(*args, **kwargs)
-
-    def _end_epoch[**P, R](self, event: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Restore the script's accumulation, reset the epoch's batch count, and run the `on_epoch_end` event."""
+    def _end_epoch(self) -> None:
+        """Restore the script's accumulation, and reset the epoch's batch count."""
         self._within_step.close()
         self._batches_in_epoch = 0
-        return event(*args, **kwargs)
 
 
 def _may_divide(trainer: Trainer, loader: object, asked: bool | None) -> bool | None:

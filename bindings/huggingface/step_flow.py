@@ -62,8 +62,7 @@ class StepFlow:
         `_state_before_round` in place of the Trainer's state.
         """
         self._trainer_run = trainer_run
-        self._handle = run.handle
-        self._local = run.local
+        self._run = run
         self._data = data
         self._skipped = SkippedSteps(trainer_run, data, callback, is_requested=bool(run.settings.balance))
         self._own_step: int = trainer_run.trainer.state.global_step + 1
@@ -101,7 +100,7 @@ class StepFlow:
     def before_step(self) -> None:
         """Send the callbacks the events of the steps that this worker skips before the one it is about to train."""
         self._own_step = self._trainer_run.trainer.state.global_step + 1
-        self._skipped.before_training(until=self._handle.next_step - 1)
+        self._skipped.before_training(until=self._run.handle.next_step - 1)
 
     def after_step(self, result: StepResult, control: TrainerControl) -> None:
         """Move the Trainer to the job's step, and update `control` with any log, evaluation, save or stop that is due.
@@ -113,16 +112,16 @@ class StepFlow:
 
         # A logging step may be among the steps that this worker has skipped.
         expected = self._own_step, state.max_steps
-        skipped = range(self._own_step, self._local.steps)
+        skipped = range(self._own_step, self._run.local.steps)
         logs_by_steps = args.logging_strategy == "steps" and "logging_steps" not in self._counters
         if logs_by_steps and any(step % state.logging_steps == 0 for step in skipped):
             control.should_log = True
 
         # Callbacks get the events of skipped steps, except after a join or a late round.
         if not result.has_caught_up:
-            self._skipped.within_step_end(until=self._local.steps)
+            self._skipped.within_step_end(until=self._run.local.steps)
         self._skipped.pass_on_requests(control)
-        self._trainer_run.skip_to(self._local.steps)
+        self._trainer_run.skip_to(self._run.local.steps)
 
         if self._data is not None:
             self._data.update(control)

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import Communicator, TrainingRunSpec
+from kvstore.bindings.frameworks.life_cycle import TrainingRunSpec
+from kvstore.bindings.frameworks.local_run import LocalRun
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.wrappers import ddp_around
@@ -47,7 +48,7 @@ class TrainerExtension:
         module: A weak reference to the LightningModule that the run trains.
     """
 
-    def __init__(self, trainer: Trainer, module: LightningModule, communicator: Communicator) -> None:
+    def __init__(self, trainer: Trainer, module: LightningModule, communicator: Compressor | LocalRun) -> None:
         """Begin the first interval of the metrics."""
         self.communicator = communicator
         self.module = weakref.ref(module)

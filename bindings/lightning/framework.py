@@ -2,14 +2,20 @@
 
 Lightning prepares its loader and restores a checkpoint before the callback can join the job. `Fit` records those
 events, so that the run can undo what the job decides against.
+
+Periodic checkpoints get Lightning's whole checkpoint, without the entries that the job saves itself.
 """
 
 from __future__ import annotations
 
+import copy
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+from torch.optim import Optimizer
 
 from kvstore.bindings.frameworks.data_default import explain_default
 from kvstore.bindings.frameworks.incomplete import first_checkpoint_loads
@@ -17,15 +23,22 @@ from kvstore.bindings.frameworks.local_run import Framework, LocalRun
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals, shared_data
 from kvstore.bindings.lightning.base import spec_of
-from kvstore.bindings.lightning.optimizer_state import OptimizerState
 from kvstore.bindings.lightning.progress import batch_steps, steps_per_epoch
-from kvstore.bindings.lightning.state import load_state, save_state
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.fixed_shards import count_shards, refuse_fixed_shards
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.terminal import inform
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
+
+_OF_JOB = ("optimizer_states", "lr_schedulers", "loops")
+"""The entries of Lightning's checkpoint that the job saves itself."""
+_OF_SCRIPT = ("hyper_parameters", "hparams_type", "datamodule_hyper_parameters", "datamodule_hparams_type")
+"""The entries of Lightning's checkpoint that come from the script's arguments, and so are not saved."""
+_CALLBACK = "callback "
+_WEIGHTS = "weights "
+"""Prefixes of the parts that hold one callback's state, or the names of the model's own tensors in an entry."""
 
 
 @dataclass
@@ -105,7 +118,7 @@ class LightningFramework(Framework):
             if not self._fit.shares_data and (last_step := _last_step_of(trainer)) is not None:
                 run.check_last_step(last_step)
             self.is_at_jobs_step = self._loaded is None and run.local.steps == 0
-            internals.without_callback(self._callback, load_state, trainer, saved_state)
+            internals.without_callback(self._callback, _load_state, trainer, saved_state)
 
         # Each of these may be larger than the model, and this object lives as long as the run.
         self._loaded = self._restored_state = None
@@ -120,7 +133,7 @@ class LightningFramework(Framework):
 
     def save_state(self, run: LocalRun) -> dict[str, object]:
         """Return Lightning's checkpoint without gradkv's callback, whose state a periodic checkpoint has already."""
-        return internals.without_callback(self._callback, save_state, self._trainer)
+        return internals.without_callback(self._callback, _save_state, self._trainer)
 
     def _restore_checkpoint(self, run: LocalRun) -> None:
         """Resume from Lightning's checkpoint at the first replica's step, which need not be this machine's."""
@@ -186,3 +199,123 @@ def _check_same_end(trainer: Trainer, run: LocalRun) -> None:
             "differ in length on machines of different sizes: pass share_data=True, or set the same max_steps on all "
             f"({error})"
         ) from error
+
+
+class OptimizerState:
+    """A snapshot of a Trainer's optimizers and schedulers. It refers to the optimizers' tensors without copying.
+
+    It can undo Lightning's restoring of them from a checkpoint, which precedes the job's decision on where to resume.
+
+    Attributes:
+        positions: The `last_epoch` of each scheduler that follows the step.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        """Take the snapshot: shallow copies of the optimizers' state and settings, and deep ones of schedulers."""
+        self._states = {optimizer: dict(optimizer.state) for optimizer in trainer.optimizers}
+        self._settings = {optimizer: list(map(_settings, optimizer.param_groups)) for optimizer in trainer.optimizers}
+        self._schedulers = [
+            (config.scheduler, copy.deepcopy(config.scheduler.state_dict())) for config in trainer.lr_scheduler_configs
+        ]
+        self.positions = [scheduler.last_epoch for scheduler, _ in self._schedulers if is_schedule(scheduler)]
+
+    def restore(self) -> None:
+        """Put the snapshot back into all optimizers, their parameter groups and the schedulers."""
+        for optimizer, state in self._states.items():
+            optimizer.state.clear()
+            optimizer.state.update(state)
+            self._restore_settings(optimizer)
+        for scheduler, state in self._schedulers:
+            scheduler.load_state_dict(state)
+
+    def restore_schedules(self) -> None:
+        """Restore only the schedulers that follow the step, and the settings of their optimizers' groups.
+
+        The learning rates are included because many schedulers compute a rate from the last one.
+        """
+        for scheduler, state in self._schedulers:
+            if is_schedule(scheduler):
+                scheduler.load_state_dict(state)
+                self._restore_settings(scheduler.optimizer)
+
+    def _restore_settings(self, optimizer: Optimizer) -> None:
+        """Restore the learning rate and the other settings of each of the optimizer's saved groups."""
+        saved = self._settings.get(optimizer, ())
+        for group, settings in zip(optimizer.param_groups, saved, strict=False):  # Fine-tuning adds groups.
+            group.update(settings)
+
+
+def _settings(group: dict[str, object]) -> dict[str, object]:
+    """Return a parameter group's entries other than its parameters."""
+    return {name: value for name, value in group.items() if name != "params"}
+
+
+def _save_state(trainer: Trainer) -> dict[str, object]:
+    """Return the Trainer's state for a periodic checkpoint, as parts by name.
+
+    The parts are the entries of Lightning's checkpoint, with one part for each callback. The model's own tensors, the
+    optimizers, the schedulers, the loops and the hyperparameters are left out.
+    """
+    checkpoint = internals.dump_checkpoint(trainer)
+    weights = trainer.lightning_module.state_dict()
+    parts = {_CALLBACK + key: state for key, state in checkpoint.pop("callbacks", {}).items()}
+
+    for name, entry in checkpoint.items():
+        if name in (*_OF_JOB, *_OF_SCRIPT):
+            continue
+
+        # Of the model's own tensors, keep only the names. A hook may move the weights to another entry than
+        # "state_dict", as `WeightAveraging` does.
+        if isinstance(entry, dict) and (
+            weight_keys := {key for key in entry if _is_same(entry[key], weights.get(key))}
+        ):
+            parts[_WEIGHTS + name] = weight_keys
+            entry = {key: value for key, value in entry.items() if key not in weight_keys}
+        parts[name] = entry
+
+    return parts
+
+
+def _load_state(trainer: Trainer, parts: Mapping[str, Any]) -> None:
+    """Restore the parts of `_save_state`, by calling the hooks that a resume from `ckpt_path` would call.
+
+    Entries that the parts lack come from the Trainer's present state. Without parts, it does nothing.
+    """
+    if not parts:
+        return
+
+    # Rebuild a whole checkpoint from the parts, with the model's present weights.
+    module = trainer.lightning_module
+    datamodule = trainer.datamodule
+    checkpoint = internals.dump_checkpoint(trainer)
+    weights = module.state_dict()
+    checkpoint["callbacks"] = {}
+    for name, part in parts.items():
+        if name.startswith(_CALLBACK):
+            checkpoint["callbacks"][name.removeprefix(_CALLBACK)] = part
+        elif _WEIGHTS + name in parts:
+            checkpoint[name] = part | {key: value for key, value in weights.items() if key in parts[_WEIGHTS + name]}
+        elif not name.startswith(_WEIGHTS):
+            checkpoint[name] = part
+
+    # Call the hooks of the module, of its submodules' extra state, of the data module, and of the callbacks.
+    module.on_load_checkpoint(checkpoint)
+    for path, inner in module.named_modules():
+        key = f"{path}._extra_state".removeprefix(".")
+        if key in checkpoint.get("state_dict", ()):
+            inner.set_extra_state(checkpoint["state_dict"][key])
+    if datamodule is not None and type(datamodule).__qualname__ in parts:
+        datamodule.load_state_dict(checkpoint[type(datamodule).__qualname__])
+
+    for callback in trainer.callbacks:
+        callback.on_load_checkpoint(trainer, module, checkpoint)
+    for callback in trainer.callbacks:
+        if state := checkpoint["callbacks"].get(callback.state_key):
+            callback.load_state_dict(copy.deepcopy(state))
+
+
+def _is_same(value: object, weight: object) -> bool:
+    """Return whether `value` is the model's tensor `weight` and not a copy. A sparse tensor counts as the same."""
+    if not (isinstance(value, Tensor) and isinstance(weight, Tensor)):
+        return False
+    return bool(value.is_sparse or value.data_ptr() == weight.data_ptr())

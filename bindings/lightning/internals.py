@@ -45,7 +45,14 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from kvstore.bindings.frameworks.incomplete import is_truncated
-from kvstore.bindings.frameworks.patches import Patches, fall_back_to_broadcast, first_missing, require, require_version
+from kvstore.bindings.frameworks.patches import (
+    Patches,
+    calling_before,
+    fall_back_to_broadcast,
+    first_missing,
+    require,
+    require_version,
+)
 from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.ddp.wrapping import synchronize, synchronize_unwrapped, without_broadcast
@@ -229,13 +236,12 @@ def before_collective_save(patches: Patches, trainer: Trainer, callback: Callabl
     This wraps `trainer.save_checkpoint` until `patches` is closed.
     """
 
-    def save_checkpoint[**P](method: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
-        """Call `callback` if all ranks are saving together, and then in any case save the checkpoint."""
+    def before_save() -> None:
+        """Call `callback` if all ranks are saving together."""
         if saves_on_all_ranks(trainer):
             callback()
-        method(*args, **kwargs)
 
-    patches.wrap(trainer, "save_checkpoint", save_checkpoint)
+    patches.wrap(trainer, "save_checkpoint", calling_before(before_save))
 
 
 def without_callback[R](callback: object, function: Callable[..., R], trainer: Trainer, *arguments: object) -> R:

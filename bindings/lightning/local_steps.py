@@ -17,8 +17,7 @@ from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.lightning import internals, shared_data
 from kvstore.bindings.lightning.base import USE_DDP, CommunicationCallback
 from kvstore.bindings.lightning.extension import LocalStepsExtension
-from kvstore.bindings.lightning.framework import Fit, LightningFramework
-from kvstore.bindings.lightning.optimizer_state import OptimizerState
+from kvstore.bindings.lightning.framework import Fit, LightningFramework, OptimizerState
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader

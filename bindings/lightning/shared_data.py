@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader, DistributedSampler
 
 from kvstore.bindings.frameworks.data_default import shares_by_default
-from kvstore.bindings.frameworks.intervals import counted_from
 from kvstore.bindings.frameworks.local_run import LocalRun
-from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.frameworks.patches import Patches, counted_from
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
