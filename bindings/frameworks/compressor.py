@@ -227,8 +227,8 @@ class Compressor:
         files = HookFiles(directory, self._number)
         files.write(self._place.rank, self._hook.state_dict(), self._shards, self.shares_data)
 
-    def restore(self, directory: Path, steps: int = 0, strict: bool = True) -> None:
-        """Load this rank's hook state from `directory`. `steps` and `strict` are not used.
+    def restore(self, directory: Path) -> None:
+        """Load this rank's hook state from `directory`.
 
         A rank without a file of its own loads the lowest rank's. Error feedback is dropped if another rank or a job of
         another size saved it. Without files, or with another number of shards, compression starts from scratch. Each of

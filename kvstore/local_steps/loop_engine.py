@@ -20,7 +20,6 @@ from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.local_steps.engine import Engine
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import Fact, RoundFacts
-from kvstore.local_steps.rounds.partition import Partition
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.script_loop import ScriptLoop
 from kvstore.local_steps.settings import Settings
@@ -296,11 +295,6 @@ class LoopEngine(Engine):
 
     # Weights and state that do not come from training. `RunState` describes the methods of the same names.
 
-    @property
-    def _partition(self) -> Partition:
-        """The current run's fragments, with the global weights."""
-        return self.run.partition
-
     def has_uncounted_update(self, arrays: Arrays) -> bool:
         """Return whether `arrays` have changed since a round sent all progress, although no step was counted."""
         return self.run.has_uncounted_update(arrays)
@@ -316,8 +310,8 @@ class LoopEngine(Engine):
         The context manager yields copies, in the job's dtypes, of the arrays that have another dtype. Broadcast those
         copies instead, or the workers would round differently.
         """
-        yield self._partition.in_job_dtypes(arrays)
-        self._partition.renew_external_updates(arrays)
+        yield self.run.partition.in_job_dtypes(arrays)
+        self.run.partition.renew_external_updates(arrays)
 
     def rebind(self, arrays: Arrays, ends_run: bool = False) -> Arrays:
         """Train this set of arrays from now on, and return them with rank 0's values in the new or changed ones.
@@ -327,7 +321,7 @@ class LoopEngine(Engine):
         """
         # PEFT loads the best adapters as float32 on some machines only, which would wait in a broadcast for the others.
         if ends_run and self.is_merged:
-            self._partition.accept_casts(arrays)
+            self.run.partition.accept_casts(arrays)
         arrays = self.run.rebind(arrays)
         self.departure.follow(self.run)
         return arrays
@@ -339,8 +333,8 @@ class LoopEngine(Engine):
 
         All ranks must call this.
         """
-        self._partition.join()
-        return self.departure.release_keys(keep=self._partition.templates)
+        self.run.partition.join()
+        return self.departure.release_keys(keep=self.run.partition.templates)
 
     def state_dict(self) -> dict[str, Any]:
         """Wait for the rounds in flight, and return the step count and the pending rounds."""

@@ -53,11 +53,6 @@ class FrameworkHandle:
         return self._link.status.next_step
 
     @property
-    def step_jumps(self) -> int:
-        """How often this replica's step count has jumped: by catching up, or by resuming without its own state."""
-        return self._link.status.step_jumps
-
-    @property
     def steps_taken(self) -> int:
         """The number of steps that this process has taken, which may be less than the job's step count."""
         return self._steps.statistics.steps_taken

@@ -217,7 +217,7 @@ def test_a_second_run_follows_wherever_the_first_was_freed(make_job, keepers, fi
             run.finish()
         if store.rank in keepers:
             kept.append(run)
-        return Watched(net), weakref.ref(run.local._link.worker.engine._partition)
+        return Watched(net), weakref.ref(run.local._link.worker.engine.run.partition)
 
     def second(store):
         run, net = begin_run(new_training[store.rank](), steps=3, start=10)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -14,6 +15,7 @@ from unittest import mock
 
 import pytest
 
+import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, ParameterError, PeerLostError
 from tests.kvstore.conftest import wait_for_snapshot
@@ -394,3 +396,23 @@ def test_our_metrics_reach_the_history_and_callbacks_but_not_the_console(callbac
     printed = capsys.readouterr().out
     assert printed.count("{'loss'") == 2 and "gradkv/" not in printed
     assert "gradkv/sent_bytes" in names and trainer.state.log_history[0]["gradkv/sent_bytes"] > 0
+
+
+def test_a_step_passes_through_five_classes_on_its_way_to_the_store(callback, make_job, monkeypatch, tmp_path):
+    """They are those of the walk through a step in ARCHITECTURE.md."""
+    store, paths = make_job().stores[0], []
+    pushpull = store.pushpull_async
+
+    def observed_pushpull(*arguments, **keywords):
+        codes = [frame.f_code for frame, _ in traceback.walk_stack(None)]
+        if any(code.co_name == "on_step_end" for code in codes):
+            ours = (code.co_qualname for code in reversed(codes) if code.co_filename.startswith(kvstore.__path__[0]))
+            names = dict.fromkeys(name.partition(".")[0] for name in ours)
+            paths.append([name for name in names if name[0].isupper()])
+        return pushpull(*arguments, **keywords)
+
+    monkeypatch.setattr(store, "pushpull_async", observed_pushpull)
+    climber(Climbing(), tmp_path, [callback(2, kvstore=store, share_data=True)], max_steps=3).train()
+
+    path = paths[0][paths[0].index("LocalStepsCallback") :]
+    assert path == ["LocalStepsCallback", "ReplicaSteps", "LocalStepsWorker", "Engine", "Fragment"]

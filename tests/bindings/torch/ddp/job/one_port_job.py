@@ -131,7 +131,7 @@ def resumed(net, folder):
     ddp, compressor = DistributedDataParallel(copy.deepcopy(net)), Compressor(TOPK)
     assert compressor.start(TrainingRunSpec(ddp, torch.device("cpu"), ""))
     if folder is not None:
-        compressor.restore(folder, 0, strict=True)
+        compressor.restore(folder)
     return ddp, compressor
 
 
