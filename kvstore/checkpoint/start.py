@@ -17,7 +17,7 @@ class Origin(Enum):
     CHECKPOINT = auto()
     """The job has resumed, and this is one of the workers that began it."""
     RUNNING_JOB = auto()
-    """The worker has joined the job, or replaces a lost one. It restores nothing from the job's checkpoint."""
+    """The worker has joined the job, or replaces a lost one. Its weights and step count come from the servers."""
 
 
 @dataclass(frozen=True)

@@ -483,7 +483,7 @@ class RegisteredState:
         return data
 
     def copy_entry_again(self, name: str) -> None:
-        """Refresh an entry of `add_to_periodic` in the periodic checkpoint that is waiting to be written."""
+        """Refresh an entry of `add_to_periodic` or `add_given` in the periodic checkpoint that waits to be written."""
         self._checkpoints.steps.copy_again([self._entry_name(name)])
 
     def saved_state(self, name: str, checkpoint: Checkpoint) -> Any:

@@ -117,6 +117,9 @@ class StateRegistry:
 
         It replaces any earlier object of this `name`. If the job has resumed, or this worker replaces another, the
         object gets its saved state now, and the result says so. A checkpoint without the entry leaves it unchanged.
+
+        A periodic checkpoint copies the state within the engine's step that starts a round. For a change later in that
+        step, call `RegisteredState.copy_entry_again`.
         """
         self._drop(name)
         self._named[name] = saved = stateful

@@ -40,8 +40,8 @@ def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:
 class EditObserver:
     """Reports loaded weights to a worker, and keeps the library's own writes from counting as the script's edits.
 
-    It also equalizes frozen parameters that all workers have edited. `LocalSteps` calls it within a `WorkerLink.call`,
-    around the methods of the worker or in their place.
+    It also equalizes frozen parameters that all workers have edited. `ReplicaSteps` calls it within a
+    `WorkerLink.call`, around the methods of the worker or in their place.
     """
 
     def __init__(
