@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 import msgspec
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
-from kvstore.errors import KVStoreError, is_aborted
+from kvstore.errors import ClosedError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import Arrays, flatten, write
 from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.ownership import check_store
@@ -45,7 +45,6 @@ class Engine:
     """Counts a worker's steps, starts and ends the rounds that are due, and brings a late worker back to the job.
 
     Attributes:
-        run: The state of the current training run. `restart` replaces it, so do not keep it.
         clock: Returns the time in seconds. The time is modelled instead of measured if the job's `timings` say so.
         start: The arrays with the initial weights, from which training begins.
         frozen: The names of arrays that are no longer trained.
@@ -102,11 +101,21 @@ class Engine:
         config = RunConfig(
             settings=settings, slots=kv.num_slots, workers_replaceable=kv.checkpoints.workers_replaceable
         )
-        self.run = RunState(kv, arrays, config, current, self._times)
+        self._run: RunState | None = RunState(kv, arrays, config, current, self._times)
         self.start = self.run.start
 
         kv.checkpoints.after_load(self._follow_store_load)
         check_at_exit(kv)
+
+    @property
+    def run(self) -> RunState:
+        """The state of the current training run. `restart` replaces it, so do not keep it.
+
+        Raises `ClosedError` after a `restart` that has failed, since the previous run is gone by then.
+        """
+        if self._run is None:
+            raise ClosedError("this LocalSteps cannot continue, because its restart has failed: create a new one")
+        return self._run
 
     # Steps
 
@@ -228,8 +237,8 @@ class Engine:
         del kv.checkpoints.library_state.round_length  # The new run would keep it in a resumed job.
 
         # Free the old copies of the model before the new ones are allocated.
-        del self.run
-        self.run = RunState(kv, arrays, config, current, self._times, attached)
+        self._run = None
+        self._run = RunState(kv, arrays, config, current, self._times, attached)
         self.start = self.run.start
         self.run.move_to(steps)
         record_round(kv, steps)

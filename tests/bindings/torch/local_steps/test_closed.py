@@ -2,6 +2,8 @@
 
 import pytest
 
+from kvstore.errors import ClosedError, PeerLostError
+
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
@@ -24,3 +26,16 @@ def test_a_load_of_the_store_leaves_the_model_of_a_closed_run_alone(make_job, re
         return uncollected.checkpoints.has_loaded_state, torch.equal(old_net[0].weight, before)
 
     assert make_job(2, 1).parallel(work) == [(False, True)] * 2
+
+
+def test_a_failed_restart_raises_its_own_error_and_ends_the_run(make_job, monkeypatch):
+    def lose_peer(*arguments, **keywords):
+        raise PeerLostError("worker 1 was lost")
+
+    store = make_job().stores[0]
+    local = LocalSteps(torch.nn.Linear(1, 1), 2, store, None, optimizer=())
+    monkeypatch.setattr(store, "broadcast", lose_peer)
+    with pytest.raises(PeerLostError, match="worker 1 was lost"):
+        local.restart(4)
+    with pytest.raises(ClosedError, match="its restart has failed"):
+        local.step()
