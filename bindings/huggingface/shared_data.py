@@ -137,9 +137,10 @@ class SharedData:
 
         # If the Trainer would use a plain seeded shuffle, give the job that order for each epoch.
         sampler = self._original.sampler
-        samples = len(self.dataset) if isinstance(self.dataset, Sized) else 0
-        is_plain = type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == samples
-        if is_plain and not self._has_prompts and self._trainer.accelerator.use_seedable_sampler:
+        if type(sampler) is not RandomSampler or sampler.replacement or not isinstance(self.dataset, Sized):
+            return
+        samples = len(self.dataset)
+        if len(sampler) == samples and not self._has_prompts and self._trainer.accelerator.use_seedable_sampler:
             order = partial(internals.shuffled_by_trainer, samples, seed)
             self.loader.set_framework_order(lru_cache(_OVERLAPPING_EPOCHS)(order))
 
