@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 
 import torch
@@ -86,7 +86,9 @@ class LocalTraining:
         """Return the `id` of each tensor of `module` that `exclude` selects, which the initial broadcast skips."""
         return Exclusion(self.settings.exclude).select(module)
 
-    def start(self, framework: Framework, **defaults: object) -> LocalRun | None:
+    def start(
+        self, framework: Framework, publish: Callable[[LocalRun], None] | None = None, **defaults: object
+    ) -> LocalRun | None:
         """Join the job, set up a run of `framework`, and return it at the job's step. Every process calls it.
 
         The order of the set-up is fixed. Each part may communicate, and a periodic checkpoint numbers its entries in
@@ -94,6 +96,8 @@ class LocalTraining:
 
         Args:
             framework: The binding's side of this run.
+            publish: Is called with the run before its set-up. That runs code of the script, such as its dataset and its
+                checkpoint hooks, which may read `callback.local`.
             **defaults: Settings that depend on the run. They apply unless the user has given them.
 
         Returns:
@@ -113,6 +117,9 @@ class LocalTraining:
 
         local = self._join(framework, defaults)
         run = LocalRun(local, framework, self.settings, self._interface, open_runs)
+        if publish is not None:
+            publish(run)
+
         try:
             framework.prepare(run)
             framework.share_data(run)

@@ -152,9 +152,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         )
 
         try:
-            self._run = self._cycle.start(framework, sync_frozen=None, run_name=configured_output_dir(args))
-            if self._run is not None:
-                self._extension = LocalStepsExtension(self._run, framework, self, others.get("train_dataloader"))
+            publish = partial(setattr, self, "_run")
+            if run := self._cycle.start(framework, publish, sync_frozen=None, run_name=configured_output_dir(args)):
+                self._extension = LocalStepsExtension(run, framework, self, others.get("train_dataloader"))
         except BaseException:
             trainer_run.close()  # No extension exists that would undo the patches so far.
             raise

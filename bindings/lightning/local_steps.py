@@ -225,7 +225,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining, LocalStepsExtensio
         TRAINING_UNFINISHED.clear()
         fit = self._fit
         framework = LightningFramework(trainer, self, fit, self._loaded)
-        self._run = self._cycle.start(framework, run_name=str(trainer.default_root_dir))
+        self._run = self._cycle.start(framework, partial(setattr, self, "_run"), run_name=str(trainer.default_root_dir))
         self._loaded = fit.initial_state = None
         if self._run is not None:
             self._extension = LocalStepsExtension(trainer, pl_module, self._run, fit, framework.is_at_jobs_step)

@@ -73,3 +73,9 @@ def test_a_single_process_has_no_run(caplog):
     framework = Recording()
     assert LocalTraining({}).start(framework) is None
     assert framework.calls == [] and "single process" in caplog.text
+
+
+def test_a_run_is_published_before_its_set_up_runs_the_scripts_code(training):
+    framework = Recording()
+    run = training.start(framework, framework.calls.append)
+    assert framework.calls == [run, "prepare", "share_data", "resume"]

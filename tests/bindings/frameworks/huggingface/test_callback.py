@@ -416,3 +416,18 @@ def test_a_step_passes_through_five_classes_on_its_way_to_the_store(callback, ma
 
     path = paths[0][paths[0].index("LocalStepsCallback") :]
     assert path == ["LocalStepsCallback", "ReplicaSteps", "LocalStepsWorker", "Engine", "Fragment"]
+
+
+def test_a_dataset_may_read_the_step_count_while_the_job_compares_it(callback, make_job, tmp_path):
+    """A curriculum does so."""
+    gradkv_callback, steps = callback(2, kvstore=make_job().stores[0], share_data=True), []
+
+    class Curriculum(list):
+        def __getitem__(self, index):
+            steps.append(gradkv_callback.local.steps)
+            return super().__getitem__(index)
+
+    trainer = climber(Climbing(), tmp_path, [gradkv_callback], max_steps=3)
+    trainer.train_dataset = Curriculum(trainer.train_dataset)
+    trainer.train()
+    assert set(steps) == {0, 1, 2}
