@@ -355,8 +355,11 @@ def test_an_interrupted_sum_between_gpus_aborts_the_round(workers_with_gpus, mon
     monkeypatch.setattr(reductions, "MEETING_TIMEOUT_SECONDS", 0)
     *neighbors, remote = workers_with_gpus
     start_on_gpus(neighbors[0]).give_up()
+
+    # Both keys are aborted, each with the reason of its owner, and a handle raises the one that arrives first.
+    reasons = "rank 0 was interrupted while it summed|key 1 is aborted .* the sum within a machine was interrupted"
     for handle in [start_on_gpus(neighbors[1]), remote.start()][::-1]:
-        with pytest.raises(KVStoreError, match="rank 0 was interrupted while it summed"):
+        with pytest.raises(KVStoreError, match=reasons):
             handle.wait()
 
 
