@@ -57,7 +57,7 @@ class RoundReport:
     own_steps: int
     """The steps that the worker has taken since its last round."""
     speed: int
-    """Its steps per 1e6 seconds, or 0 if they are not measured."""
+    """The worker's speed in steps per 1e6 seconds, or 0 if it is not measured."""
     holds: bool
     """Whether its script forbids stragglers to skip step counts."""
 
@@ -67,7 +67,7 @@ class UpdateStatistics:
     """The measurements of one round's mean pseudo-gradient."""
 
     direction: bytes
-    """Its values at the sampled coordinates, with which the next round's are compared."""
+    """The mean pseudo-gradient at the sampled coordinates, as int8. The next round's is compared with it."""
     cosine: float | None = None
     """The cosine between it and the last round's. None if the last is unknown."""
 
